@@ -15,8 +15,8 @@ mod batches;
 mod fleet;
 #[cfg(feature = "redis")]
 mod planned_failovers;
-#[cfg(feature = "redis")]
-mod replica_warning;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+mod durability;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 mod statements;
 #[cfg(all(feature = "redis", feature = "postgres"))]

@@ -9,15 +9,41 @@ use tokio::time::sleep;
 
 use crate::history::{LEADER, now};
 use crate::service::Service;
-use crate::stores::Setup;
+use crate::stores::{Setup, UNCHECKED};
 
 /// The number of payments that one instance of the service makes in about five seconds.
 const MANY_PAYMENTS: usize = 40;
 
+/// Checks that a failover can't repeat a payment, because none starts. Prints the corresponding row
+/// of the table in `docs/benchmarks.md`.
+#[rstest]
+#[tokio::test]
+async fn payments_are_refused_if_the_url_leads_to_an_asynchronous_standby(
+    #[values(Setup::Postgres, Setup::PostgresByName, Setup::Mariadb)] setup: Setup,
+) {
+    let Some(service) = Service::spawn(setup).await else {
+        return;
+    };
+    for replica in service.alive() {
+        service.until_error(replica, &[UNCHECKED]).await;
+    }
+
+    let refused = now();
+    eventually("a plain lock", async || {
+        service.history().has_begun("stock", refused)
+    })
+    .await;
+    service.leader().await;
+    for replica in service.alive() {
+        assert!(!service.history().has_paid_new_order(replica, refused));
+    }
+    println!("| {setup:?} | any fault | refused |");
+}
+
 /// The primary is cut off and replaced, and becomes reachable again before anyone has demoted it.
 #[rstest]
-#[case::two_hosts(Setup::Postgres)]
-#[case::one_name(Setup::PostgresByName)]
+#[case::two_hosts(Setup::PostgresUnchecked)]
+#[case::one_name(Setup::PostgresUncheckedByName)]
 #[case::synchronous(Setup::PostgresSynchronous)]
 #[tokio::test]
 async fn a_former_postgres_primary_is_not_used_after_it_comes_back(#[case] setup: Setup) {
@@ -68,7 +94,7 @@ async fn the_service_discovers_a_new_postgres_primary_through_dns() {
 
 #[tokio::test]
 async fn a_new_service_instance_does_not_use_a_former_mariadb_primary() {
-    let Some(mut service) = Service::start(Setup::Mariadb).await else {
+    let Some(mut service) = Service::start(Setup::MariadbUnchecked).await else {
         return;
     };
     service.network.isolate(&[service.store.primary()]).await;

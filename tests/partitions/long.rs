@@ -49,9 +49,9 @@ async fn the_documented_guarantees_hold_under_each_network_fault(
         Setup::Sentinel,
         Setup::SentinelWithAcks,
         Setup::Cluster,
-        Setup::Postgres,
+        Setup::PostgresUnchecked,
         Setup::PostgresSynchronous,
-        Setup::Mariadb,
+        Setup::MariadbUnchecked,
         Setup::Etcd
     )]
     setup: Setup,
@@ -92,13 +92,13 @@ async fn the_documented_guarantees_hold_under_each_network_fault(
     let is_split = fault == Fault::Split
         && matches!(
             setup,
-            Setup::Sentinel | Setup::Cluster | Setup::Postgres | Setup::Mariadb
+            Setup::Sentinel | Setup::Cluster | Setup::PostgresUnchecked | Setup::MariadbUnchecked
         );
     if !is_split {
         assert_eq!(history.double_charges(begin + PROMOTION_DELAY), 0);
         let longest = history.overlaps(begin).into_iter().max();
         assert!(longest < Some(TTL / 3 + Duration::from_secs(1)));
-    } else if setup != Setup::Mariadb {
+    } else if setup != Setup::MariadbUnchecked {
         // Two instances may hold the same lock for a while after the network heals. distlock needs
         // up to 5 s to check the store's other hosts, and the next renewal follows within a third
         // of the ttl (1.7 s). That adds up to 6.7 s, so we allow 8 s.
@@ -169,7 +169,7 @@ fn report(service: &Service, scenario: &str, begin: Time, healed: Time) {
 #[ignore = "run by `cargo xtask full partitions`"]
 #[tokio::test]
 async fn postgres_closes_the_sessions_of_a_client_whose_host_has_disappeared() {
-    let Some(mut service) = Service::start(Setup::Postgres).await else {
+    let Some(mut service) = Service::start(Setup::PostgresUnchecked).await else {
         return;
     };
     service.vanish(0).await;

@@ -50,9 +50,10 @@ async fn take_orders(provider: PathBuf) {
         for order in [newest, newest - RETRY_AFTER_ORDERS] {
             let charge = provider.join(order.to_string());
             tokio::spawn(async move {
-                if pay_without_key(order, charge).await.is_ok() {
-                    let ordered = order * ORDER_INTERVAL.as_micros();
-                    emit("paid", &ordered.to_string());
+                match pay_without_key(order, charge).await {
+                    Ok(()) => emit("paid", &(order * ORDER_INTERVAL.as_micros()).to_string()),
+                    Err(error) if error.is_transient() => {}
+                    Err(error) => eprintln!("ERROR a payment has failed for good: {error}"),
                 }
             });
         }

@@ -37,6 +37,13 @@ impl Service {
     /// Starts a store and three replicas, and waits until they are working. Returns `None` if the
     /// test has to be skipped.
     pub(crate) async fn start(setup: Setup) -> Option<Service> {
+        let service = Service::spawn(setup).await?;
+        service.until_working(Time::ZERO).await;
+        Some(service)
+    }
+
+    /// Like [`start`](Self::start), but doesn't wait for the replicas.
+    pub(crate) async fn spawn(setup: Setup) -> Option<Service> {
         let network = Network::create().await?;
         let store = Store::start(setup, &network).await;
 
@@ -56,7 +63,6 @@ impl Service {
         for _ in 0..3 {
             service.add_replica().await;
         }
-        service.until_working(Time::ZERO).await;
         Some(service)
     }
 

@@ -14,6 +14,9 @@ use tempfile::TempDir;
 /// A host name that resolves to all servers of the store.
 pub(crate) const NAME: &str = "store.locks.test";
 
+/// The URL parameter that accepts asynchronous replicas.
+pub(crate) const UNCHECKED: &str = "skip_check=replication";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Setup {
     /// One server.
@@ -24,16 +27,22 @@ pub(crate) enum Setup {
     SentinelWithAcks,
     /// Three primaries with one replica each.
     Cluster,
-    /// A primary and an asynchronous standby, both listed in the URL.
+    /// A primary and an asynchronous standby, both listed in the URL. Payments are refused.
     Postgres,
     /// Like `Postgres`, but the URL contains only [`NAME`].
     PostgresByName,
-    /// Like `PostgresByName`, but the name initially resolves only to the primary.
+    /// Like `Postgres`, but with `skip_check=replication`.
+    PostgresUnchecked,
+    /// Like `PostgresByName`, but with `skip_check=replication`.
+    PostgresUncheckedByName,
+    /// Like `PostgresUncheckedByName`, but the name initially resolves only to the primary.
     PostgresByNewName,
     /// A primary and a synchronous standby, both listed in the URL.
     PostgresSynchronous,
-    /// A primary and an asynchronous replica, both listed in the URL.
+    /// A primary and an asynchronous replica, both listed in the URL. Payments are refused.
     Mariadb,
+    /// Like `Mariadb`, but with `skip_check=replication`.
+    MariadbUnchecked,
     /// A cluster of three members.
     Etcd,
 }
@@ -79,11 +88,13 @@ impl Store {
             }
             Setup::Cluster => automatic(redis::cluster(&mut hosts, folder).await),
             Setup::Etcd => automatic(etcd(&mut hosts, folder).await),
-            Setup::Postgres | Setup::PostgresByName | Setup::PostgresByNewName => {
-                postgres(&hosts, false).await
-            }
+            Setup::Postgres
+            | Setup::PostgresByName
+            | Setup::PostgresUnchecked
+            | Setup::PostgresUncheckedByName
+            | Setup::PostgresByNewName => postgres(&hosts, false).await,
             Setup::PostgresSynchronous => postgres(&hosts, true).await,
-            Setup::Mariadb => mariadb(&hosts).await,
+            Setup::Mariadb | Setup::MariadbUnchecked => mariadb(&hosts).await,
         };
 
         Store {
@@ -105,10 +116,13 @@ impl Store {
             Setup::Postgres | Setup::PostgresSynchronous => {
                 format!("postgres://postgres@{hosts}/postgres")
             }
-            Setup::PostgresByName | Setup::PostgresByNewName => {
-                format!("postgres://postgres@{NAME}/postgres")
+            Setup::PostgresByName => format!("postgres://postgres@{NAME}/postgres"),
+            Setup::PostgresUnchecked => format!("postgres://postgres@{hosts}/postgres?{UNCHECKED}"),
+            Setup::PostgresUncheckedByName | Setup::PostgresByNewName => {
+                format!("postgres://postgres@{NAME}/postgres?{UNCHECKED}")
             }
             Setup::Mariadb => format!("mysql://app:secret@{hosts}/shop"),
+            Setup::MariadbUnchecked => format!("mysql://app:secret@{hosts}/shop?{UNCHECKED}"),
         };
 
         let mut variables = vec![("DISTLOCK_URL", url)];
@@ -153,7 +167,8 @@ impl Store {
 }
 
 async fn postgres(hosts: &[Host], is_synchronous: bool) -> Servers {
-    let primary = Postgres::options().on(&hosts[0]).start().await;
+    let options = Postgres::options().setting("fsync", "on");
+    let primary = options.on(&hosts[0]).start().await;
     let standby = primary.standby_on(&hosts[1], is_synchronous).await;
     Servers::Postgres(Box::new([primary, standby]))
 }
@@ -162,6 +177,10 @@ async fn mariadb(hosts: &[Host]) -> Servers {
     let primary = Mysql::on(&hosts[0], "--log-bin=changes --server-id=1").await;
     let replica = Mysql::on(&hosts[1], "--log-bin=changes --server-id=2 --read-only").await;
     replica.follow(&primary).await;
+    eventually("the replica to connect", async || {
+        !primary.query("SHOW SLAVE HOSTS").await.is_empty()
+    })
+    .await;
     Servers::Mariadb(Box::new([primary, replica]))
 }
 

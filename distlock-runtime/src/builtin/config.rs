@@ -1,7 +1,6 @@
 //! The configuration used to create a store: its URL and the builder's settings.
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::warn;
@@ -10,7 +9,7 @@ use super::input;
 use super::net::certificates::{Certificates, Pem};
 use super::net::credentials::{Credentials, CredentialsProvider};
 use super::net::url::{take_parameters, take_repeated};
-use crate::store::{ReplicaWarning, StoreError};
+use crate::store::StoreError;
 use crate::types::error::{LockError, invalid};
 use crate::types::options::COMMAND_TIMEOUT;
 
@@ -41,7 +40,6 @@ pub struct StoreConfig {
     pub(crate) pool_size: Option<usize>,
     pub(crate) replica_acks: u32,
     pub(crate) skipped_checks: Vec<ServerCheck>,
-    pub(crate) replica_warning: Arc<ReplicaWarning>,
 }
 
 impl StoreConfig {
@@ -202,12 +200,6 @@ impl StoreConfig {
         let (url, lists) = take_repeated(url, "skip_check")?;
         for name in lists.iter().flat_map(|list| list.split(',')) {
             self.skipped_checks.push(ServerCheck::parse(name)?);
-        }
-
-        // The lock manager enables the warning that it shares with the store, so give the store one
-        // that is never enabled.
-        if self.skipped_checks.contains(&ServerCheck::Replication) {
-            self.replica_warning = Arc::default();
         }
         Ok(url)
     }

@@ -55,6 +55,8 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
 
     let root = url::path(config.url(), cfg!(windows))?;
     let files = Files::new(root.into(), config.short_prefix()?);
+    #[cfg(unix)]
+    let files = files.skipping(&config.skipped_checks);
     Ok(Arc::new(RecordStore::new(files, config.connect_timeout())?))
 }
 

@@ -4,8 +4,9 @@
 //! never a hazard. The same list refuses a call and produces the findings of `doctor`.
 
 use super::ServerCheck;
+use crate::base::erased::boxed;
 pub(crate) use crate::store::is_loopback;
-use crate::store::{Finding, Severity, StoreError};
+use crate::store::{Cause, Finding, Lock, Reply, Severity, StoreError};
 
 /// A setting with which a server can forget that an attempt has started.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +46,19 @@ impl Hazard {
         )))
     }
 
+    /// Returns what `doctor` reports for a hazard that is only a warning once the application has
+    /// accepted it.
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    pub(crate) fn finding_unless(&self, skipped: &[ServerCheck]) -> Finding {
+        if skipped.contains(&self.check) {
+            return self.finding(Severity::Warning);
+        }
+
+        let mut finding = self.finding(Severity::Error);
+        finding.found += ", and `#[once]` and `at_most_once` calls are refused";
+        finding
+    }
+
     /// Returns what `doctor` reports for this hazard.
     pub(crate) fn finding(&self, severity: Severity) -> Finding {
         let check = match self.check {
@@ -56,4 +70,26 @@ impl Hazard {
         };
         Finding::problem(severity, check, &*self.found, &*self.fix)
     }
+}
+
+/// Sends `write`. If the write starts an attempt, it is sent only if `check` finds no hazard.
+pub(crate) fn write_unless_refused<'a>(
+    lock: &Lock<'_>,
+    check: impl Fn() -> Reply<'a, ()> + Send + 'a,
+    write: Reply<'a, Option<String>>,
+) -> Reply<'a, Option<String>> {
+    if !lock.starts_attempt {
+        return write;
+    }
+
+    boxed(async move {
+        check().await?;
+        let found = write.await?;
+
+        // The write may have reconnected, and reached another server. If that server is refused,
+        // the error must say that the mark exists, so that the call clears it.
+        let checked = check().await;
+        checked.map_err(|error| error.because(Cause::UnknownOutcome))?;
+        Ok(found)
+    })
 }

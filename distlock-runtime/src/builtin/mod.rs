@@ -23,6 +23,8 @@ pub(crate) mod input;
 mod wait;
 mod net;
 mod downloads;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+mod durability;
 mod expiring_map;
 mod hazard;
 mod leases;

@@ -9,6 +9,7 @@ mod table;
 mod sweep;
 mod sql;
 mod diagnose;
+mod hazards;
 mod batcher;
 mod pool;
 mod servers;
@@ -42,7 +43,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     let table = Table::new(
         Pool::new(url::read(config)?),
         config.short_prefix()?,
-        config.replica_warning.clone(),
+        &config.skipped_checks,
     );
     // Allow one `connect_timeout` for each round trip that a login may need. If the server doesn't
     // respond at all, a connection attempt still fails after a single `connect_timeout`.

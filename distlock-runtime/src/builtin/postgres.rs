@@ -26,14 +26,16 @@ use self::pooling::pools::Pools;
 use self::queries::Queries;
 pub(crate) use self::queries::expand_sql;
 use self::setup::checks::Checks;
+use self::setup::hazards::Inspector;
 pub use self::setup::migrate::migration;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Schema, Tls};
 use super::config::StoreConfig;
+use super::durability::Durability;
 use super::expiring_map::ExpiringMap;
 use super::wait::waiters::Waiters;
 use crate::LockError;
 use crate::builtin::leases::Leases;
-use crate::store::{ReplicaWarning, Store};
+use crate::store::Store;
 use crate::types::error::invalid;
 
 /// A store that holds locks in PostgreSQL tables.
@@ -44,7 +46,7 @@ struct PostgresStore {
     waiters: Waiters,
     transaction_watch: TransactionWatch,
     checks: Checks,
-    replica_warning: Arc<ReplicaWarning>,
+    durability: Arc<Durability>,
     cleaning: Cleaning,
     leases: Leases,
     /// How many upcoming acquisitions should call the SQL function directly, instead of first
@@ -102,14 +104,21 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
 
     let waiters = Waiters::default();
     let target = Target::new(&parameters, config, waiters.wakeups.clone())?;
+    let pools = Arc::new(Pools::new(target, pool_size));
+    let inspector = Inspector {
+        pools: pools.clone(),
+        schema: schema.into(),
+    };
+    let durability = Durability::new(inspector, pools.target.address(), &config.skipped_checks);
+
     Ok(Arc::new(PostgresStore {
-        pools: Arc::new(Pools::new(target, pool_size)),
+        pools,
         queries: Queries::new(schema),
         schema: schema.into(),
         waiters,
         transaction_watch: TransactionWatch::default(),
         checks: Checks::new(chosen.is_none()),
-        replica_warning: config.replica_warning.clone(),
+        durability,
         cleaning: Cleaning::default(),
         leases: Leases::default(),
         inserts_to_skip: AtomicU8::new(0),

@@ -36,9 +36,7 @@ use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
 use crate::lease::Watchdog;
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site, key_only};
-use crate::store::{
-    Capabilities, Lock, LockMode, ReplicaWarning, Store, StoreError, Unsupported, result_tail,
-};
+use crate::store::{Capabilities, Lock, LockMode, Store, StoreError, Unsupported, result_tail};
 use crate::types::error::{RetryPause, invalid};
 use crate::types::key::{self, Key, Keys};
 use crate::types::options::{Defaults, Options};
@@ -66,9 +64,6 @@ pub(crate) struct Engine {
     pub(crate) failures: Arc<FailureLog>,
     listener: Option<Arc<Listener>>,
     pub(crate) shown_keys: ShownKeys,
-    /// The warning about asynchronous replicas, or `None` if the application skips that check.
-    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
-    pub(crate) replica_warning: Option<Arc<ReplicaWarning>>,
     /// The tasks that are treated as holders during a shutdown because they have a guard.
     pub(super) guards: Arc<Guards>,
     pub(crate) order: LockOrder,
@@ -120,7 +115,6 @@ impl Engine {
             failures,
             listener: None,
             shown_keys: ShownKeys::default(),
-            replica_warning: None,
             guards: Arc::default(),
             order: LockOrder::default(),
             kept_locks: KeptLocks::default(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::config::{Config, NEVER};
 use super::default_owner;
 use crate::builtin::registry::Source;
-use crate::builtin::{Certificates, ServerCheck, StoreConfig};
+use crate::builtin::{Certificates, StoreConfig};
 use crate::call::Engine;
 use crate::events::{Callback, Listener, LockEvent, ShownKeys};
 use crate::store::{Store, StoreError};
@@ -275,8 +275,6 @@ impl LockManagerBuilder {
         let migrates = config.migrate == Some(true);
         let owner = config.owner.clone().unwrap_or_else(default_owner);
         let settings = config.store(self.store)?;
-        let checks_replicas = !settings.skipped_checks.contains(&ServerCheck::Replication);
-        let replica_warning = checks_replicas.then(|| settings.replica_warning.clone());
         let store = source.open(settings)?;
         check_owner(&owner)?;
 
@@ -299,8 +297,7 @@ impl LockManagerBuilder {
                 )
             })?;
 
-        let mut engine = Engine::new(store, &owner, defaults).observed(listener, self.shown_keys);
-        engine.replica_warning = replica_warning;
+        let engine = Engine::new(store, &owner, defaults).observed(listener, self.shown_keys);
         if migrates {
             let runtime = engine.watchdog.ensure_running()?;
             engine.admission().preflight.migrate_on(runtime);

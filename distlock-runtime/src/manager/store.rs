@@ -20,6 +20,7 @@ impl LockManager {
     /// - It blocks access to a table only if a column or the primary key is missing.
     /// - If a repair could lose data, it returns an error that names the table.
     /// - It drops `NOT NULL` from columns that you have added, and warns about `UNLOGGED` tables.
+    /// - It revokes the privileges of `anon`, `authenticated` and `web_anon` on the tables.
     /// - It never deletes a row, or changes anything that a newer version of distlock created.
     ///
     /// # Errors

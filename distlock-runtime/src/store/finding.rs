@@ -5,10 +5,6 @@ use std::fmt::Display;
 use super::{Cause, StoreError};
 use crate::base::text::OneLine;
 
-/// The text that ends every finding about asynchronous replicas.
-const ASYNCHRONOUS: &str =
-    "replication is asynchronous, so locks and results can be lost in a failover";
-
 /// The outcome of one check performed by [`LockManager::diagnose`](crate::LockManager::diagnose).
 ///
 /// A finding doesn't contain any secrets.
@@ -137,11 +133,11 @@ impl Finding {
 
     /// Warns that a server has `count` replicas, and waits for none of them.
     pub(crate) fn of_asynchronous_replicas(count: &dyn Display, fix: &str) -> Finding {
-        Finding::of_lossy_failover(format!("{count} connected, but {ASYNCHRONOUS}"), fix)
-    }
-
-    pub(super) fn is_of_asynchronous_replicas(&self) -> bool {
-        self.found.ends_with(ASYNCHRONOUS)
+        let found = format!(
+            "{count} connected, but replication is asynchronous, so locks and results can be lost \
+             in a failover"
+        );
+        Finding::of_lossy_failover(found, fix)
     }
 
     /// Compares a server's version, such as `v1.34.2-gke.7`, with the oldest version that is safe.

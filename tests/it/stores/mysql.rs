@@ -219,6 +219,18 @@ async fn a_read_only_server_is_skipped_in_favor_of_the_next_host() {
 }
 
 #[tokio::test]
+async fn a_user_that_can_update_only_some_columns_is_rejected() {
+    let server = Mysql::start("").await;
+    connect(&server.url()).await;
+    let grant = "REVOKE ALL ON shop.* FROM app;
+        GRANT SELECT, INSERT, DELETE, UPDATE (stamp) ON shop.distlock_records TO app";
+    server.run(grant).await;
+
+    let error = builder(server.url()).build().await.unwrap_err();
+    assert!(error.to_string().contains("UPDATE"), "{error}");
+}
+
+#[tokio::test]
 async fn doctor_reports_dangerous_settings() {
     let server = Mysql::start("").await;
     let locks = builder(server.url()).build().await.unwrap();
@@ -268,6 +280,11 @@ async fn tls_verification_follows_the_url_parameters() {
             "{error}"
         );
     }
+    // The certificate is for another host. `127.1` is the same address under another name.
+    let other_name = url(&format!("cacert={ca}")).replace("127.0.0.1", "127.1");
+    let error = builder(other_name).build().await.unwrap_err();
+    assert!(!error.is_transient(), "{error}");
+
     server.run("ALTER USER app REQUIRE X509").await;
     assert!(refusal(url("")).await.contains("Access denied"));
     let identity = format!(

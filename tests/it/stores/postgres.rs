@@ -17,6 +17,7 @@ mod patroni;
 pub(crate) mod payments;
 mod pool;
 mod primaries;
+mod privacy;
 mod results;
 mod shares;
 mod silence;

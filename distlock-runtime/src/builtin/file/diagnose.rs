@@ -8,6 +8,8 @@ use std::{fs, io};
 use rustix::fs::{Access, access};
 
 use super::tree::Tree;
+use crate::builtin::ServerCheck;
+use crate::builtin::hazard::Hazard;
 use crate::store::{Finding, Severity};
 
 /// The number of files in each subfolder whose permissions are checked.
@@ -42,6 +44,12 @@ pub(super) fn risk(folder: &Path) -> Option<Finding> {
     let is_risk =
         |finding: &Finding| matches!(finding.severity, Severity::Error | Severity::Unknown);
     Some(file_system(folder)).filter(|finding| cfg!(target_os = "linux") && is_risk(finding))
+}
+
+/// Returns the hazard of a [`risk`], if the file system is known to be unsafe.
+pub(super) fn hazard(risk: &Finding) -> Option<Hazard> {
+    (risk.severity == Severity::Error)
+        .then(|| Hazard::new(ServerCheck::Persistence, &*risk.found, FIX))
 }
 
 /// Looks for a subfolder or file that this user can't use. If there is none, looks for one that the
@@ -190,5 +198,6 @@ mod tests {
             file_system(Path::new("/dev/shm")).severity,
             Severity::Warning
         );
+        assert!(hazard(&judge(nfs)).is_some() && hazard(&judge(beegfs)).is_none());
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Once};
+use std::time::Duration;
 use std::{fmt, io};
 
 use tracing::warn;
@@ -13,8 +14,9 @@ use super::written::Written;
 use super::{diagnose, envelope, explain, is_full, layout};
 use crate::base::clock::unix_micros;
 use crate::base::sync::Mutex;
-use crate::builtin::Result;
+use crate::builtin::hazard::Hazard;
 use crate::builtin::record::backend::{Backend, Change, Found, Page, Search, damaged};
+use crate::builtin::{Result, ServerCheck};
 use crate::store::{Finding, StoreError};
 
 /// The number of cached files at which the cache is emptied.
@@ -28,6 +30,10 @@ pub(super) struct Files {
     folder: Arc<Folder>,
     /// Ensures that the file system warning is logged only once.
     warning: Once,
+    /// The checks that the application has turned off.
+    skipped: Vec<ServerCheck>,
+    /// The error for at-most-once calls, if `connect` has found an unsafe file system.
+    refusal: Mutex<Option<StoreError>>,
     /// The contents of the files that this process recently read or wrote, which let a write skip
     /// the initial read. A stale entry is harmless, because the write compares the bytes.
     cache: Mutex<HashMap<String, Vec<u8>>>,
@@ -38,8 +44,15 @@ impl Files {
         Files {
             folder: Arc::new(Folder::new(Tree::new(root, prefix))),
             warning: Once::new(),
+            skipped: Vec::new(),
+            refusal: Mutex::default(),
             cache: Mutex::default(),
         }
+    }
+
+    pub(super) fn skipping(mut self, checks: &[ServerCheck]) -> Files {
+        self.skipped = checks.to_vec();
+        self
     }
 
     /// Caches the contents of a key's file. `None` means that the file doesn't exist.
@@ -87,11 +100,22 @@ impl Backend for Files {
         // make every startup wait for the disk.
         self.finish(self.folder.connect(risk.is_some()), root)?;
 
+        let hazard = risk.as_ref().and_then(diagnose::hazard);
+        *self.refusal.lock() = Hazard::refusal(hazard.as_slice(), &self.skipped).err();
+
         if let Some(Finding { found, fix, .. }) = risk {
             self.warning
                 .call_once(|| warn!(target: "distlock", advice = fix, "{found}"));
         }
         Ok(())
+    }
+
+    fn is_known_durable(&self) -> bool {
+        self.refusal.lock().is_none()
+    }
+
+    async fn check_durability(&self, _: Duration) -> Result<()> {
+        self.refusal.lock().clone().map_or(Ok(()), Err)
     }
 
     async fn ping(&self) -> Result<()> {

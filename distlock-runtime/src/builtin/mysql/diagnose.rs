@@ -2,44 +2,33 @@
 //!
 //! There is no check for `read_only`, because connecting to a read-only server already fails.
 
-use std::collections::HashMap;
-
-use futures_util::future::try_join;
-use tokio::sync::Mutex;
+use std::sync::Arc;
 
 use super::connection::{Endpoint, Rows};
 use super::election::FIX;
-use super::errors::explain;
-use super::servers::Servers;
+use super::hazards::{MAKE_SYNCHRONOUS, Status, text};
+use super::pool::Pool;
 use super::url::Address;
-use crate::builtin::Result;
+use crate::builtin::{Result, ServerCheck};
 use crate::store::{Finding, Severity};
 
 /// Returns the table's storage engine, or no row if the table is missing.
 pub(super) const ENGINE: &str = "SELECT engine FROM information_schema.tables \
     WHERE table_schema = DATABASE() AND table_name = 'distlock_records'";
 
-const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version', \
-    'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'binlog_format', \
-    'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode', \
-    'group_replication_group_name', 'group_replication_unreachable_majority_timeout', \
-    'rpl_semi_sync_master_wait_for_slave_count', 'rpl_semi_sync_source_wait_for_replica_count')";
-
-/// Queries the current status of replication. Checking the settings isn't enough, because a server
-/// can automatically fall back to asynchronous replication.
-const REPLICATION: &str = "SHOW GLOBAL STATUS \
-    WHERE variable_name LIKE 'Rpl_semi_sync_%' OR variable_name = 'Slaves_connected'";
-
-/// The server's settings and status variables, by name.
-type Variables = HashMap<String, String>;
+/// Returns the number of sources that the server is copying. Only MariaDB reports this.
+pub(super) const REPLICATING: &str = "SHOW GLOBAL STATUS LIKE 'Slaves_running'";
 
 /// Runs all checks. `query` sends a statement to the chosen server.
 pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
-    servers: &Servers,
+    pool: &Arc<Pool>,
+    skipped: &[ServerCheck],
     query: impl Fn(&'static str) -> F,
 ) -> Vec<Finding> {
-    let (variables, count) = match inspect(&query).await {
-        Ok(inspected) => inspected,
+    let servers = &pool.servers;
+    let channels = query(REPLICATING).await.unwrap_or_default();
+    let status = match Status::read(pool).await {
+        Ok(status) => status,
         Err(error) => return Finding::of_connection(&error),
     };
 
@@ -70,8 +59,13 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
 
     let target = &servers.dialer.address.target;
     let tls = transport(&servers.dialer.address);
-    let mut findings = settings(&variables);
-    findings.extend([table, replicas(&variables, count, target.hosts.len()), tls]);
+    let replicas = match status.lossy_failover(servers.are_several()) {
+        Some(hazard) => hazard.finding_unless(skipped),
+        None => replicas(&status, target.hosts.len()),
+    };
+    let mut findings = settings(&status);
+    findings.extend([table, replicas, tls]);
+    findings.extend(writable_replica(&channels));
 
     let election = servers.election.lock();
     for rival in election.rivals.values() {
@@ -97,46 +91,17 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     findings
 }
 
-/// Checks only the replicas. This uses its own connection, so that no call has to wait for one.
-pub(super) async fn check_replicas(servers: &Servers) -> Result<Finding> {
-    let connection = &Mutex::new(servers.connect().await?);
-    let query = |sql: &'static str| async move {
-        let mut connection = connection.lock().await;
-        let sets = connection.query(sql.to_owned()).await;
-        let sets = sets.map_err(|error| explain(error, &connection.server))?;
-        Ok(sets.first().map(|set| set.rows.clone()).unwrap_or_default())
-    };
-
-    let (variables, count) = inspect(&query).await?;
-    Ok(replicas(
-        &variables,
-        count,
-        servers.dialer.address.target.hosts.len(),
-    ))
-}
-
-/// Returns the server's variables and, if our user may see it, the number of replicas.
-async fn inspect<F: Future<Output = Result<Rows>>>(
-    query: &impl Fn(&'static str) -> F,
-) -> Result<(Variables, Option<usize>)> {
-    let (settings, state) = try_join(query(VARIABLES), query(REPLICATION)).await?;
-    let variables: Variables = settings
-        .iter()
-        .chain(&state)
-        .map(|row| (text(row.first()), text(row.last())))
-        .collect();
-
-    // Only MariaDB has this variable, which needs no privilege.
-    let count = match variables.get("Slaves_connected") {
-        Some(count) => count.parse().ok(),
-        None => query("SHOW REPLICAS").await.ok().map(|rows| rows.len()),
-    };
-    Ok((variables, count))
-}
-
-fn text(cell: Option<&Vec<u8>>) -> String {
-    cell.map(|cell| String::from_utf8_lossy(cell).into_owned())
-        .unwrap_or_default()
+/// Returns a warning if the rows of [`REPLICATING`] show that the server is a replica.
+pub(super) fn writable_replica(channels: &Rows) -> Option<Finding> {
+    let count = channels.first()?.last()?;
+    (count != b"0").then(|| {
+        Finding::warning(
+            "replicas",
+            "the server accepts writes although it is a replica, so a process that uses its \
+             primary can hold the same lock, and writes here can stop the replication",
+            "connect all processes to the primary, and set `read_only = ON` on its replicas",
+        )
+    })
 }
 
 /// Checks that the connections are encrypted, and that the server is verified.
@@ -167,33 +132,23 @@ fn transport(address: &Address) -> Finding {
     tls
 }
 
-fn is_mariadb(variables: &Variables) -> bool {
-    variables
-        .get("version")
-        .is_some_and(|version| version.contains("MariaDB"))
-}
-
 /// Checks the server's version, durability, binary log format and packet size.
-fn settings(variables: &Variables) -> Vec<Finding> {
-    let get = |name: &str| variables.get(name).map_or("", String::as_str);
-    let (server, oldest) = if is_mariadb(variables) {
+fn settings(status: &Status) -> Vec<Finding> {
+    let get = |name: &str| status.get(name);
+    let (server, oldest) = if get("version").contains("MariaDB") {
         ("MariaDB", "10.6")
     } else {
         ("MySQL", "8.0.22")
     };
 
-    let flush = get("innodb_flush_log_at_trx_commit");
     let has_log = get("log_bin") == "ON";
-    let persistence = if ["0", "2"].contains(&flush) {
-        let found = format!(
-            "the server runs with `innodb_flush_log_at_trx_commit = {flush}`, so locks and \
-             results can be lost in a crash"
-        );
-        Finding::error(
+    let persistence = if let Some(hazard) = status.unflushed() {
+        hazard.finding(Severity::Error)
+    } else if get("innodb_flush_log_at_trx_commit").is_empty() {
+        Finding::unknown(
             "persistence",
-            found,
-            "set `innodb_flush_log_at_trx_commit = 1`, which makes every client's commits wait \
-             for the disk",
+            "the server doesn't report its settings",
+            "check manually that `innodb_flush_log_at_trx_commit` is 1",
         )
     } else if has_log && get("sync_binlog") != "1" {
         let found = "the binary log isn't synced on every commit, so locks and results can be \
@@ -232,22 +187,13 @@ fn settings(variables: &Variables) -> Vec<Finding> {
     findings
 }
 
-/// Checks whether a failover can lose locks. `count` is the number of replicas, or `None` if the
-/// user doesn't have permission to list them. `hosts` is the number of hosts in the URL.
-fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Finding {
-    let is = |name: &str, value: &str| variables.get(name).is_some_and(|found| found == value);
-    let number = |name: &str| variables.get(name)?.parse::<usize>().ok();
-    let semi_sync_replicas = ["master", "source"]
-        .iter()
-        .filter(|role| is(&format!("Rpl_semi_sync_{role}_status"), "ON"))
-        .map(|role| number(&format!("Rpl_semi_sync_{role}_clients")).unwrap_or(1))
-        .find(|replicas| *replicas > 0);
-    let is_group = variables
-        .get("group_replication_group_name")
-        .is_some_and(|name| !name.is_empty());
+/// Checks whether a failover can lose locks. `hosts` is the number of hosts in the URL.
+fn replicas(status: &Status, hosts: usize) -> Finding {
+    let is = |name: &str, value: &str| status.get(name) == value;
+    let number = |name: &str| status.number(name);
+    let (count, is_group) = (status.replicas, status.is_group());
+    let semi_sync_replicas = status.semi_sync_replicas();
 
-    let fix = "turn on semi-synchronous replication on the replicas and then on the primary, \
-        although losing the replicas then stalls every client's writes (for 10 s by default)";
     match count {
         _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => {
             Finding::warning(
@@ -287,11 +233,11 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
                 "list only the primary and its replicas in the URL",
             ),
         },
-        Some(count) => Finding::of_asynchronous_replicas(&count, fix),
+        Some(count) => Finding::of_asynchronous_replicas(&count, MAKE_SYNCHRONOUS),
         None => Finding::unknown(
             "replicas",
             "the database user doesn't have permission to list replicas",
-            format!("if the server has replicas, {fix}"),
+            format!("if the server has replicas, {MAKE_SYNCHRONOUS}"),
         ),
     }
 }
@@ -360,11 +306,11 @@ mod tests {
                 Severity::Warning,
             ),
         ] {
-            assert_eq!(
-                replicas(&[(name.to_owned(), value.to_owned())].into(), count, 1).severity,
-                expected,
-                "{name}"
-            );
+            let status = Status {
+                variables: [(name.to_owned(), value.to_owned())].into(),
+                replicas: count,
+            };
+            assert_eq!(replicas(&status, 1).severity, expected, "{name}");
         }
     }
 }

@@ -5,7 +5,7 @@
 //! batcher's connection.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, Instant};
 
@@ -64,6 +64,8 @@ pub(super) struct Pool {
     /// handshake unfinished.
     connecting: Semaphore,
     has_logged_in: Once,
+    /// The number of connections that the pool has opened.
+    logins: AtomicU64,
     /// Set at shutdown, and cleared by the next request. Probes are paused while this flag is set,
     /// because they would open new connections.
     is_closed: AtomicBool,
@@ -85,6 +87,7 @@ impl Pool {
             spare: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             connecting: Semaphore::new(1),
             has_logged_in: Once::new(),
+            logins: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
             refusal: Mutex::default(),
             last_trial: Arc::default(),
@@ -93,6 +96,10 @@ impl Pool {
 
     pub(super) fn address(&self) -> &Address {
         &self.servers.dialer.address
+    }
+
+    pub(super) fn logins(&self) -> u64 {
+        self.logins.load(Ordering::Relaxed)
     }
 
     /// Takes an idle connection. If there is none, starts to open one, and takes whichever
@@ -169,6 +176,9 @@ impl Pool {
             && is_refusal(error)
         {
             *self.refusal.lock() = Some((error.clone(), Instant::now()));
+        }
+        if connected.is_ok() {
+            self.logins.fetch_add(1, Ordering::Relaxed);
         }
         connected
     }

@@ -1,5 +1,6 @@
 //! Connects to the URL's servers and probes them. `election` decides which one to use.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join;
@@ -26,6 +27,8 @@ pub(super) struct Servers {
     /// The times of the last probe. The mutex is held during a probe, so that only one probe runs
     /// at a time.
     probed: tokio::sync::Mutex<Probed>,
+    /// Whether a probe has ever found a server other than the chosen one.
+    has_seen_another: AtomicBool,
 }
 
 /// When a probe last resolved the hosts, and last looked for rivals.
@@ -41,7 +44,14 @@ impl Servers {
             dialer: Dialer::new(address),
             election: Mutex::default(),
             probed: tokio::sync::Mutex::default(),
+            has_seen_another: AtomicBool::new(false),
         }
+    }
+
+    /// Returns whether the URL lists several hosts, or its one name has led to several servers. We
+    /// would then follow a failover.
+    pub(super) fn are_several(&self) -> bool {
+        self.dialer.address.target.hosts.len() > 1 || self.has_seen_another.load(Ordering::Relaxed)
     }
 
     /// Returns whether a connection may be used: it goes to the chosen server, and there is no
@@ -167,6 +177,7 @@ impl Servers {
         let mut other = other
             .ok()
             .filter(|other| other.identity != chosen.identity)?;
+        self.has_seen_another.store(true, Ordering::Relaxed);
 
         let role = self.role_of(endpoint, &mut other, chosen).await?;
         let is_new = self.election.lock().record(&other.identity, &role);

@@ -7,17 +7,19 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::batcher::{BatchReply, Batcher, Kind, MAX_IN_FLIGHT};
 use super::cache::Cache;
 use super::connection::Rows;
-use super::diagnose;
+use super::diagnose::{self, REPLICATING};
 use super::errors::read_only;
+use super::hazards::Inspector;
 use super::pool::{PROBE_PERIOD, Pool};
 use super::sql::{
     self, Columns, Compose, Guess, MAX_SHORT_BYTES, NOW, Request, literal, select, verbatim,
@@ -26,16 +28,17 @@ use super::sweep::{PAGE_ROWS, Position};
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::base::task;
-use crate::builtin::Result;
-use crate::builtin::net::dial::MAX_ROUND_TRIPS;
+use crate::builtin::durability::Durability;
 use crate::builtin::record::backend::{Backend, Change, Found, Page, Search, damaged};
-use crate::store::{Cause, Finding, ReplicaWarning, StoreError};
+use crate::builtin::{Result, ServerCheck};
+use crate::store::{Cause, Finding, StoreError};
 
 /// Statements that test every write privilege that a lock needs, without changing anything.
 /// `INSERT` comes first, because the other privileges don't matter if the user can't acquire a lock
 /// at all.
 const RIGHTS: &str = "INSERT INTO distlock_records SELECT * FROM distlock_records WHERE 0; \
-    UPDATE distlock_records SET stamp = stamp WHERE 0; DELETE FROM distlock_records WHERE 0";
+    UPDATE distlock_records SET stamp = stamp, held_until = held_until, expires = expires, \
+    record = record WHERE 0; DELETE FROM distlock_records WHERE 0";
 
 /// How long `connect` waits for the probe of the other hosts.
 const PROBE_WAIT: Duration = Duration::from_millis(250);
@@ -46,8 +49,9 @@ pub(super) struct Table {
     cache: Mutex<Cache>,
     /// Whether [`RIGHTS`] has succeeded once.
     has_rights: AtomicBool,
-    /// The warning about asynchronous replicas, until `warn_of_replicas` moves it to a task.
-    replica_warning: Mutex<Option<Arc<ReplicaWarning>>>,
+    durability: Arc<Durability>,
+    /// Ensures that we warn only once that the server is a writable replica.
+    replica_notice: Once,
     /// The position at which the sweep resumes, even after an error. `None` before the first page.
     sweep: Mutex<Option<Position>>,
     /// The key prefix, as an SQL literal.
@@ -67,8 +71,9 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn new(pool: Pool, prefix: &str, replica_warning: Arc<ReplicaWarning>) -> Table {
+    pub(super) fn new(pool: Pool, prefix: &str, skipped: &[ServerCheck]) -> Table {
         let pool = Arc::new(pool);
+        let address = pool.address().target.to_string();
         let prefix = literal(prefix);
         let batcher = |max_len, reserved, kind, compose| {
             Batcher::new(&pool, &prefix, max_len, reserved, kind, compose)
@@ -82,10 +87,11 @@ impl Table {
             changes: batcher(32, 1, Kind::PreparedWrite, sql::change),
             long: batcher(1, 1, Kind::Write, verbatim),
             other: batcher(1, 1, Kind::Repeatable, verbatim),
+            durability: Durability::new(Inspector(pool.clone()), address, skipped),
             pool,
             cache: Mutex::default(),
             has_rights: false.into(),
-            replica_warning: Mutex::new(Some(replica_warning)),
+            replica_notice: Once::new(),
             sweep: Mutex::default(),
             prefix,
         }
@@ -131,24 +137,25 @@ impl Table {
         .await;
     }
 
-    /// Starts the task that checks the replicas once, after the first at-most-once call has
-    /// acquired its lock.
-    fn warn_of_replicas(&self) {
-        let Some(warning) = self.replica_warning.lock().take() else {
-            return;
+    /// Checks that the server answers, and warns if it is a replica. Such a server is writable, or
+    /// we wouldn't have connected to it. We don't refuse it, because it may not copy our table, or
+    /// may be the active one of two primaries that copy each other.
+    async fn greet(&self) -> Result<()> {
+        let channels = match self.query(REPLICATING).await {
+            // A proxy may not support the query.
+            Err(error) if !error.is_transient() => self.query("DO 0").await?,
+            channels => channels?,
         };
 
-        let pool = Arc::downgrade(&self.pool);
-        task::spawn(async move {
-            warning.enabled().await;
-            let Some(pool) = pool.upgrade() else { return };
-
-            let target = &pool.address().target;
-            let time = target.connect_timeout * MAX_ROUND_TRIPS;
-            if let Ok(Ok(finding)) = timeout(time, diagnose::check_replicas(&pool.servers)).await {
-                warning.report(&target.to_string(), finding);
-            }
-        });
+        let skipped = &self.durability.skipped;
+        if let Some(Finding { found, fix, .. }) = diagnose::writable_replica(&channels)
+            && !skipped.contains(&ServerCheck::Replication)
+        {
+            let address = self.pool.address().target.to_string();
+            self.replica_notice
+                .call_once(|| warn!(target: "distlock", address, advice = fix, "{found}"));
+        }
+        Ok(())
     }
 
     /// Scans one page in primary key order, and returns the keys that pass `test`, which compares a
@@ -217,6 +224,14 @@ impl Backend for Table {
 
     fn guess(&self, key: &str) -> Option<Found<u64>> {
         self.cache.lock().guess(key)
+    }
+
+    fn is_known_durable(&self) -> bool {
+        self.durability.is_settled()
+    }
+
+    async fn check_durability(&self, time: Duration) -> Result<()> {
+        self.durability.check(time).await
     }
 
     async fn get(&self, key: &str) -> Result<Found<u64>> {
@@ -356,9 +371,8 @@ impl Backend for Table {
     }
 
     async fn connect(&self) -> Result<()> {
-        self.query("DO 0").await.map_err(StoreError::nothing_done)?;
+        self.greet().await.map_err(StoreError::nothing_done)?;
         self.probe(PROBE_PERIOD, PROBE_WAIT).await;
-        self.warn_of_replicas();
 
         // Fail only if the user could acquire a lock but not renew or release it. Ignore other
         // errors, because the table may not have been created yet, and a read-only user can still
@@ -389,7 +403,7 @@ impl Backend for Table {
             self.pool.address().target.connect_timeout / 2,
         )
         .await;
-        diagnose::diagnose(&self.pool.servers, |sql| self.query(sql)).await
+        diagnose::diagnose(&self.pool, &self.durability.skipped, |sql| self.query(sql)).await
     }
 
     fn locate(&self, _: &str) -> String {

@@ -7,5 +7,6 @@ pub(super) mod health;
 pub(super) mod limits;
 pub(super) mod backend_pid;
 pub(super) mod handshake;
+mod cleartext;
 pub(super) mod sslmode;
 pub(super) mod url;

@@ -74,10 +74,15 @@ pub(super) fn explain_connect(
 
     match cause {
         Some(cause) if error.as_db_error().is_none() => {
-            let text = format!(
+            let mut text = format!(
                 "failed to connect to {address} ({error}: {cause}){}",
                 certificates::hint(&cause)
             );
+            if cause.contains("not valid for name") {
+                text += "; if your CA signs only this server's certificate, you can instead set \
+                         `cacert` and `sslmode=verify-ca`, which doesn't check the name";
+            }
+
             let needs_fix = cause.contains("certificate")
                 || error
                     .source()

@@ -19,7 +19,9 @@ use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
 pub(super) use self::placeholders::fill;
-use self::placeholders::{ReleaseArguments, for_batch, is_comment, with_answer, with_release};
+use self::placeholders::{
+    ReleaseArguments, for_batch, is_comment, with_answer, with_flush, with_release,
+};
 use crate::builtin::Result;
 use crate::store::SHORT_RESULT;
 
@@ -272,8 +274,8 @@ impl Builder<'_> {
     }
 
     fn acquire_marking(&mut self) -> Query {
-        let sql = include_str!("sql/acquire_marking.sql");
-        let end = include_str!("sql/batch_acquire_marking.sql");
+        let sql = &with_flush(include_str!("sql/acquire_marking.sql"));
+        let end = &with_flush(include_str!("sql/batch_acquire_marking.sql"));
         let batch = fill(include_str!("sql/batch_acquire.sql"), "<select>", end);
         let columns = format!("{ACQUIRE_COLUMNS}, mark_key text, mark text, keep bigint");
         Query {
@@ -402,7 +404,7 @@ impl Builder<'_> {
     }
 
     fn replace(&mut self) -> Query {
-        let template = include_str!("sql/batch_replace.sql");
+        let template = &with_flush(include_str!("sql/batch_replace.sql"));
         // Treat a single request as a batch of one row, so that both forms can share one SQL file.
         let member =
             "SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, $5 AS is_tail, 1 AS ordinality";

@@ -2,6 +2,8 @@
 
 pub(super) mod checks;
 pub(super) mod diagnose;
+pub(super) mod hazards;
 pub(super) mod migrate;
+mod privacy;
 pub(super) mod index;
 pub(super) mod catalog;

@@ -17,7 +17,7 @@ use std::slice::from_ref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{join, join5};
+use futures_util::future::join5;
 use futures_util::{FutureExt, TryFutureExt};
 
 use self::queue::Queue;
@@ -27,12 +27,13 @@ use super::pooling::batch::MAX_BATCH_LEN;
 use super::pooling::pools::Purpose;
 use super::queries::Values;
 use super::queries::rows::{MaybeRow, column};
-use super::setup::diagnose::{diagnose, replicas};
+use super::setup::diagnose::diagnose;
 use super::setup::index;
 use super::setup::migrate::migrate;
 use crate::FencingToken;
 use crate::base::erased::boxed;
 use crate::base::task;
+use crate::builtin::hazard::write_unless_refused;
 use crate::builtin::wait::waiters;
 use crate::store::{
     Acquired, Answer, Boxed, Capabilities, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent,
@@ -211,7 +212,9 @@ impl Store for PostgresStore {
         new: &'a str,
         keep: Duration,
     ) -> Reply<'a, Option<String>> {
-        boxed(async move { self.replace(&lock, Replacement { old, new, keep }).await })
+        let check = move || boxed(self.durability.check(lock.timeout));
+        let write = boxed(async move { self.replace(&lock, Replacement { old, new, keep }).await });
+        write_unless_refused(&lock, check, write)
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
@@ -268,7 +271,8 @@ impl Store for PostgresStore {
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        boxed(diagnose(&self.pools, &self.schema, timeout))
+        let skipped = &self.durability.skipped;
+        boxed(diagnose(&self.pools, &self.schema, skipped, timeout))
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
@@ -283,24 +287,11 @@ impl Store for PostgresStore {
                 subscription,
                 watch,
                 self.waiters.send_heartbeats(self),
-                join(cleaning, boxed(self.warn_of_replicas())),
+                cleaning,
                 self.pools.stay_connected(&self.leases),
             )
             .map(drop),
         )
-    }
-}
-
-impl PostgresStore {
-    /// Checks the standbys once, after the first at-most-once call has acquired its lock.
-    async fn warn_of_replicas(&self) {
-        self.replica_warning.enabled().await;
-
-        let target = &self.pools.target;
-        let findings = replicas(&self.pools, &self.schema, target.connect_timeout).await;
-        for finding in findings.unwrap_or_default() {
-            self.replica_warning.report(&target.address(), finding);
-        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::ready;
+use std::time::Duration;
 
 use crate::store::{Finding, StoreError};
 
@@ -53,6 +54,23 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     fn guess(&self, _key: &str) -> Option<Found<Self::Version>> {
         None
+    }
+
+    /// Returns whether an at-most-once function may start without a call to
+    /// [`check_durability`](Self::check_durability). For built-in backends only.
+    #[doc(hidden)]
+    fn is_known_durable(&self) -> bool {
+        true
+    }
+
+    /// Fails if the backend provably forgets the marks of at-most-once calls, or can't find that
+    /// out within `time`. For built-in backends only.
+    #[doc(hidden)]
+    fn check_durability(
+        &self,
+        _time: Duration,
+    ) -> impl Future<Output = Result<(), StoreError>> + Send {
+        ready(Ok(()))
     }
 
     /// Returns the latest record for a key, along with the current time.

@@ -25,6 +25,7 @@ use super::step::{Output, REVOKER, Rule, SWEEPER, Steps};
 use crate::base::erased::{boxed, join_all};
 use crate::base::task::{IoThread, spawn_with_output};
 use crate::builtin::Result;
+use crate::builtin::hazard::write_unless_refused;
 use crate::builtin::sweeping::WRITES_PER_PAGE;
 use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::builtin::wait::pace::waiter_timeout;
@@ -245,6 +246,19 @@ impl<B: Backend> RecordStore<B> {
         if found.is_ok_and(|found| found.as_deref() == old) {
             mark.confirm();
         }
+    }
+
+    /// Fails if the backend provably forgets the mark that `lock` is about to write.
+    async fn check_durability(&self, lock: Lock<'_>) -> Result<()> {
+        if self.steps.backend.is_known_durable() {
+            return Ok(());
+        }
+
+        let time = self.timeout_of(&lock);
+        let check =
+            |steps: Arc<Steps<B>>| async move { steps.backend.check_durability(time).await };
+        let checked = self.on_thread(time, check).await;
+        checked.map_err(StoreError::nothing_done)
     }
 
     async fn keys(
@@ -513,7 +527,8 @@ impl<B: Backend> Store for RecordStore<B> {
             };
             record.replace_result(replacement, now)
         });
-        boxed(async { step.await? })
+        let check = move || boxed(self.check_durability(lock));
+        write_unless_refused(&lock, check, boxed(async { step.await? }))
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {

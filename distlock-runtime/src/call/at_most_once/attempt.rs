@@ -55,10 +55,6 @@ impl MarkedAttempt {
         }
         let key = request.result_key()?;
 
-        if let Some(warning) = &engine.replica_warning {
-            warning.enable();
-        }
-
         let root = lease.root_of(key);
         let (mark, state) = if let Some(first) = first.filter(|first| first.change.is_sent()) {
             let state = state_after(&first, request.attempts());

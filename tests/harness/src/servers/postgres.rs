@@ -56,6 +56,7 @@ pub struct Postgres {
 pub struct Options {
     settings: Vec<[String; 2]>,
     password: Option<String>,
+    method: Option<String>,
     /// A certificate and its key.
     tls: Option<[Vec<u8>; 2]>,
     has_own_clock: bool,
@@ -72,6 +73,12 @@ impl Options {
     /// Sets a password for the `postgres` user, and requires it for TCP connections.
     pub fn password(mut self, password: &str) -> Self {
         self.password = Some(password.to_owned());
+        self
+    }
+
+    /// Sets how the server checks the password, as in `pg_hba.conf`. The default is SCRAM.
+    pub fn method(mut self, method: &str) -> Self {
+        self.method = Some(method.to_owned());
         self
     }
 
@@ -155,7 +162,7 @@ impl Options {
             "host"
         };
         let method = if self.password.is_some() {
-            "scram-sha-256"
+            self.method.as_deref().unwrap_or("scram-sha-256")
         } else {
             "trust"
         };

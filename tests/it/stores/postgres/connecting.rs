@@ -205,11 +205,18 @@ async fn certificate_verification_follows_sslmode() {
             );
         }
     }
+    // Without `sslmode`, a certificate for another host is rejected.
+    for name in ["cacert", "sslrootcert"] {
+        let url = format!("{}?{name}={}", server.url(), known.display());
+        let error = builder(&url).build().await.unwrap_err().to_string();
+        assert!(error.contains("`sslmode=verify-ca`"), "{error}");
+        locks(&url.replace("127.0.0.1", "localhost")).await;
+    }
     // If the certificate file is replaced, the next connection uses the new one.
     let rotated = files.path().join("rotated.pem");
     std::fs::copy(&known, &rotated).unwrap();
     let manager = locks(&format!(
-        "{}?sslrootcert={}",
+        "{}?sslmode=verify-ca&sslrootcert={}",
         server.url(),
         rotated.display()
     ))

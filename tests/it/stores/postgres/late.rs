@@ -107,6 +107,10 @@ async fn a_batch_does_not_confirm_the_mark_of_another_call() {
     let lasting = base_builder().store(brief.store()).owner("lasting");
     let lasting = lasting.build().await.unwrap();
 
+    // A mark is sent with its lock only after an earlier call has checked the server.
+    let earlier = brief.lock("earlier").idempotent(FOREVER).at_most_once();
+    earlier.run(async { Ok::<_, LockError>(()) }).await.unwrap();
+
     let slow = "CREATE TABLE granted_twice (key text);
         CREATE FUNCTION watch() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             IF TG_OP = 'INSERT' THEN PERFORM pg_sleep(0.15);

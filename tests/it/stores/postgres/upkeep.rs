@@ -228,14 +228,18 @@ async fn publicly_readable_results_are_reported() {
     capture_logs();
     let database = Database::create().await;
     database
-        .run("CREATE ROLE anon; ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO anon")
-        .await;
-    database
-        .run("CREATE SCHEMA served_api; GRANT USAGE ON SCHEMA served_api TO anon")
+        .run("CREATE ROLE anon; CREATE SCHEMA served_api; GRANT USAGE ON SCHEMA served_api TO anon")
         .await;
     for (schema, warnings) in [("served_api", 1), ("not_served", 0)] {
-        let builder = builder(database.url()).schema(schema).migrate(true);
-        builder.build().await.unwrap();
+        database.run(&migration(schema)).await;
+        let grant = format!("GRANT SELECT ON {schema}.distlock_results TO anon");
+        database.run(&grant).await;
+
+        builder(database.url())
+            .schema(schema)
+            .build()
+            .await
+            .unwrap();
         let seen = logs_containing(Level::WARN, schema);
         assert!(
             seen.len() == warnings

@@ -72,6 +72,8 @@ pub(crate) struct Connection {
     /// backend process. If its commit is waiting for a synchronous standby, terminating it would
     /// make the result visible before the standby has a copy.
     is_saving: AtomicBool,
+    /// Whether we have closed the connection only because the server rejected a statement.
+    is_dismissed: AtomicBool,
     health: Arc<Health>,
     /// The value of [`Health::timeouts`] at this connection's last reply or ping.
     survived: AtomicU64,
@@ -107,6 +109,7 @@ impl Connection {
             // flight.
             is_busy: AtomicBool::new(true),
             is_saving: AtomicBool::new(false),
+            is_dismissed: AtomicBool::new(false),
             survived: health.timeouts().into(),
             health,
             ping: Mutex::default(),
@@ -369,18 +372,23 @@ impl Connection {
     fn close_after(&self, error: Error) -> StoreError {
         // Keep the connection after the errors listed here, which affect only one statement. If we
         // closed it, a server at its connection limit might not accept a new one.
-        if !matches!(
+        let is_kept = matches!(
             error.code(),
             Some(
                 &(SqlState::QUERY_CANCELED
                     | SqlState::LOCK_NOT_AVAILABLE
                     | SqlState::UNDEFINED_TABLE)
             )
-        ) {
+        );
+
+        let error = explain(error, &self.address);
+        if !is_kept {
             self.driver.abort();
             self.is_busy.store(true, Ordering::Relaxed);
+            let is_rejection = !error.is_transient();
+            self.is_dismissed.fetch_or(is_rejection, Ordering::Relaxed);
         }
-        explain(error, &self.address)
+        error
     }
 }
 
@@ -389,8 +397,13 @@ impl Drop for Connection {
         // Abort the driver only if it may be stuck waiting for a reply. An idle driver sends
         // `Terminate` and exits when the client is dropped, which keeps the server from logging an
         // error.
-        if *self.is_busy.get_mut() || *self.is_suspect.get_mut() {
+        let may_be_stuck = *self.is_busy.get_mut() || *self.is_suspect.get_mut();
+        if may_be_stuck {
             self.driver.abort();
+        }
+
+        if (may_be_stuck || self.is_closed()) && !*self.is_dismissed.get_mut() {
+            self.health.lost_connection();
         }
 
         let is_abandoned = *self.is_busy.get_mut() && !*self.is_saving.get_mut();

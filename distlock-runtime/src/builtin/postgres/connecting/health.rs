@@ -32,6 +32,8 @@ pub(crate) struct Health {
     /// The number of times that the choice of a primary has changed. A connection from an earlier
     /// term is treated as closed.
     term: AtomicU64,
+    /// The number of connections that have broken or become outdated.
+    losses: AtomicU64,
     /// The round-trip time of the latest reply.
     latency: Mutex<Duration>,
     /// When the latest reply arrived.
@@ -54,6 +56,16 @@ impl Health {
     /// Makes all open connections unusable, because they may lead to a former primary.
     pub(super) fn end_term(&self) {
         self.term.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records that a connection has broken, so the next one may lead to another server.
+    pub(super) fn lost_connection(&self) {
+        self.losses.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns a number that increases with each lost connection, and with each new primary.
+    pub(super) fn epoch(&self) -> u64 {
+        self.term() + self.losses.load(Ordering::Relaxed)
     }
 
     /// Records the reply to a request that was sent at `sent`.

@@ -163,7 +163,8 @@ impl RequestedMode {
 /// Returns the effective `sslmode`.
 ///
 /// `ssl=true` raises the mode to at least `require`. So does configuring certificates, unless the
-/// URL sets `sslmode`. `PGSSLMODE` can't lower a mode that was raised in either way.
+/// URL sets `sslmode`. `PGSSLMODE` can't lower a mode that was raised in either way. If a raised
+/// mode comes with root certificates, it is `verify-full`.
 fn requested_mode(
     parameters: &Parameters,
     certificates: &Certificates,
@@ -194,7 +195,11 @@ fn requested_mode(
         .unwrap_or("prefer")
         .trim()
         .to_ascii_lowercase();
+    let has_roots = certificates.roots.is_some() || parameters.get("sslrootcert").is_some();
     match RequestedMode::parse(&name)? {
+        RequestedMode::Disable | RequestedMode::Prefer if is_asked_for && has_roots => {
+            Ok(RequestedMode::VerifyFull)
+        }
         RequestedMode::Disable | RequestedMode::Prefer if is_asked_for => {
             Ok(RequestedMode::Require)
         }

@@ -14,13 +14,12 @@ use std::time::Duration;
 use futures_util::future::join;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-#[cfg(unix)]
-use tokio_postgres::config::SslMode;
-use tokio_postgres::config::{ChannelBinding, SslNegotiation};
+use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::{AsyncMessage, Config};
 
 use self::primary::Primary;
 use self::server::Sighting;
+use super::cleartext::Guarded;
 use super::connection::{Connection, Driven};
 use super::handshake::Handshake;
 use super::health::Health;
@@ -32,6 +31,7 @@ use crate::base::erased::boxed;
 use crate::base::gauge::Gauge;
 use crate::builtin::Result;
 use crate::builtin::config::{CONNECT_TIMEOUT, StoreConfig};
+use crate::builtin::hazard::is_loopback;
 use crate::builtin::net::dial::{connect, dial, handshake, may_be_several_servers, resolve};
 use crate::builtin::net::names::{NameWatch, Names, Trial};
 use crate::builtin::net::ports::blame_port;
@@ -108,6 +108,17 @@ impl Target {
             .map(|host| host.label.as_str())
             .collect::<Vec<_>>()
             .join(",")
+    }
+
+    /// Returns a number that increases whenever we may have reconnected to another server.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.health.epoch()
+    }
+
+    /// Returns whether the URL lists several hosts, or its one name has led to several servers. We
+    /// would then follow a failover.
+    pub(crate) fn has_several_servers(&self) -> bool {
+        self.hosts.len() > 1 || self.primary.has_seen_another()
     }
 
     /// Opens a connection. If the URL leads to several addresses, `primary` decides which one to use.
@@ -259,6 +270,15 @@ impl Target {
         Connection::open(driven, Arc::default()).await.map(drop)
     }
 
+    /// Returns the password if it must not be sent to `host` in clear text.
+    fn secret(&self, config: &Config, host: &Host) -> Option<Vec<u8>> {
+        let is_protected = self.credentials.0.is_some()
+            && config.get_ssl_mode() != SslMode::Disable
+            && !is_loopback(&host.address);
+        let password = config.get_password().filter(|_| is_protected)?;
+        Some(password.to_vec())
+    }
+
     /// Logs in over `stream`, and spawns the connection's driver task. When a notification arrives,
     /// the task wakes the waiter whose token is in the payload.
     async fn log_in<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
@@ -272,6 +292,10 @@ impl Target {
         let tls = Handshake {
             tls: &self.tls,
             host: &host.name,
+        };
+        let stream = Guarded {
+            socket: stream,
+            secret: self.secret(config, host),
         };
         let (client, mut connection) = config
             .connect_raw(stream, tls)

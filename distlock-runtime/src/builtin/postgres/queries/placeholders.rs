@@ -5,6 +5,7 @@
 //! | `<select>` | the end of `sql/batch_acquire.sql` | [`fill`] |
 //! | `<release>` | the release of one lock | [`with_release`] |
 //! | `<without_flush>` | a true condition that makes the commit asynchronous | [`with_release`] |
+//! | `<with_flush>` | a column that makes the commit wait for the disk | [`with_flush`] |
 //! | `<members>` | a query with a row for each request | [`for_batch`], or [`fill`] for one request |
 //! | `<alias>` | the name of that table, and maybe of its columns | [`fill`] |
 //! | `<answer>`, `<result>` | lists of columns | [`with_answer`] |
@@ -74,6 +75,15 @@ pub(super) fn with_release(sql: &str, arguments: &ReleaseArguments) -> String {
         "<without_flush>",
         WITHOUT_FLUSH,
     )
+}
+
+/// Expands `<with_flush>`, for a statement that may write a mark. A function starts as soon as its
+/// mark is committed, so that commit must survive a crash even if the session has turned off
+/// `synchronous_commit`. Any other value of that setting is kept.
+pub(super) fn with_flush(sql: &str) -> String {
+    let column = "CASE WHEN current_setting('synchronous_commit') = 'off' \
+                  THEN set_config('synchronous_commit', 'on', true) END AS flush";
+    fill(sql, "<with_flush>", column)
 }
 
 /// Expands the statement for a batch. In the statement, `$1` is a JSON array of the members, and

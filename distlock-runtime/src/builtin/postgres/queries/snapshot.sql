@@ -107,7 +107,7 @@ WITH answer AS (SELECT *
     ON CONFLICT (key) DO NOTHING
     RETURNING key
 )
-SELECT fence, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, EXISTS (TABLE marked) AS is_marked
+SELECT fence, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, EXISTS (TABLE marked) AS is_marked, CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END AS flush
 FROM answer;
 
 -- acquire_marking, for a batch
@@ -159,7 +159,7 @@ AND ordinality = ANY (ARRAY(
         SELECT ordinality
         FROM members
         WHERE mark = ANY (ARRAY(TABLE marked))
-    )) AS is_marked
+    )) AS is_marked, CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END AS flush
 FROM answers;
 
 -- join
@@ -998,7 +998,7 @@ WITH members AS (SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, $5 AS is_ta
         )) AS is_replaced
     FROM members
 )
-SELECT is_replaced, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, ordinality
+SELECT is_replaced, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, ordinality, CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END AS flush
 FROM (
     SELECT *, CASE WHEN NOT is_replaced THEN "public".distlock_result(key) END AS result
     FROM answers OFFSET 0
@@ -1070,7 +1070,7 @@ WITH members AS (
         )) AS is_replaced
     FROM members
 )
-SELECT is_replaced, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, ordinality
+SELECT is_replaced, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, ordinality, CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END AS flush
 FROM (
     SELECT *, CASE WHEN NOT is_replaced THEN "public".distlock_result(key) END AS result
     FROM answers OFFSET 0

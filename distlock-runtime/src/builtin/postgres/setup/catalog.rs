@@ -8,11 +8,12 @@
 
 use std::time::Duration;
 
+use super::privacy;
 use crate::builtin::Result;
 use crate::builtin::postgres::connecting::limits::Limits;
 use crate::builtin::postgres::pooling::pool::Pooled;
 use crate::builtin::postgres::queries::rows::MaybeRow;
-use crate::builtin::postgres::queries::{Query, TEXT, in_schema};
+use crate::builtin::postgres::queries::{Query, TEXT, fill, in_schema};
 use crate::store::StoreError;
 use crate::types::advice::Advice;
 
@@ -56,7 +57,13 @@ impl<'a> Catalog<'a> {
         schema: &'a str,
         time: Duration,
     ) -> Result<Catalog<'a>> {
-        let query = Query::new(include_str!("../sql/catalog.sql"), schema, &[TEXT]);
+        let grants = privacy::public_grants("$1");
+        let sql = fill(
+            include_str!("../sql/catalog.sql"),
+            "<public_grants>",
+            &grants,
+        );
+        let query = Query::new(&sql, schema, &[TEXT]);
         let rows = if connection.is_in_transaction {
             connection
                 .ask_in_transaction(&query, &[&schema], time)
@@ -91,10 +98,34 @@ impl<'a> Catalog<'a> {
     /// a newer version of distlock has migrated the schema, the statements only create missing
     /// objects.
     pub(crate) fn repairs(&self, functions: Functions) -> Result<Vec<String>> {
-        let found = self
-            .details("table", "distlock_locks")
-            .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
-        let is_newer = found > Some(VERSION);
+        let mut repairs = self.repairs_of_objects(functions)?;
+
+        // A new table gets the database's default privileges, so revoke after any other repair too.
+        let is_exposed = self.details("public grant", "").next().is_some();
+        if !repairs.is_empty() || is_exposed && self.version() <= Some(VERSION) {
+            repairs.push(privacy::revoke(self.schema));
+        }
+
+        if !repairs.is_empty() && self.version() < Some(VERSION) {
+            repairs.push(format!(
+                "COMMENT ON TABLE public.distlock_locks IS 'distlock {VERSION}'"
+            ));
+        }
+        Ok(repairs)
+    }
+
+    /// Returns whether every table and function is as `schema.sql` defines it.
+    pub(crate) fn is_intact(&self) -> Result<bool> {
+        Ok(self.repairs_of_objects(Functions::Replace)?.is_empty())
+    }
+
+    fn version(&self) -> Option<u32> {
+        self.details("table", "distlock_locks")
+            .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok())
+    }
+
+    fn repairs_of_objects(&self, functions: Functions) -> Result<Vec<String>> {
+        let is_newer = self.version() > Some(VERSION);
 
         let mut repairs = Vec::new();
         for statement in SCHEMA.split("\nCREATE ").skip(1) {
@@ -125,12 +156,6 @@ impl<'a> Catalog<'a> {
                 Some(_) if functions == Functions::Replace => repairs.push(create),
                 Some(_) => repairs.extend([format!("DROP FUNCTION public.{name}"), create]),
             }
-        }
-
-        if !repairs.is_empty() && found < Some(VERSION) {
-            repairs.push(format!(
-                "COMMENT ON TABLE public.distlock_locks IS 'distlock {VERSION}'"
-            ));
         }
         Ok(repairs)
     }

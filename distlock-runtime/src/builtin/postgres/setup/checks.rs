@@ -1,8 +1,9 @@
 //! The checks that run after connecting or migrating.
 //!
 //! The checks fail if the database user is missing a privilege. They log a warning if the tables
-//! are missing, are in an unexpected schema, are accessible to public roles, or are unlogged.
-//! distlock never moves the tables, because old and new processes must keep using the same ones.
+//! are missing, are in an unexpected schema, are accessible to public roles, are unlogged, or are
+//! the target of a logical subscription. distlock never moves the tables, because old and new
+//! processes must keep using the same ones.
 //!
 //! Administrators may hide the system catalogs, so each check has its own query. If the server
 //! rejects a query, we only log a warning.
@@ -20,13 +21,18 @@ use crate::builtin::postgres::queries::{Query, TEXT};
 use crate::store::{Cause, Finding, StoreError};
 use crate::types::advice::Advice;
 
+pub(super) const EXPOSURE: &str = include_str!("../sql/exposure.sql");
+
 /// Tracks which warnings haven't been logged yet, so that each is logged at most once.
 pub(crate) struct Checks {
     search_path: AtomicBool,
     missing: AtomicBool,
     roles: AtomicBool,
     unlogged: AtomicBool,
+    subscribed: AtomicBool,
     unchecked: AtomicBool,
+    /// Whether our user has been found to have all privileges, or the server won't say.
+    is_verified: AtomicBool,
 }
 
 /// One round of the checks.
@@ -44,7 +50,9 @@ impl Checks {
             missing: true.into(),
             roles: true.into(),
             unlogged: true.into(),
+            subscribed: true.into(),
             unchecked: true.into(),
+            is_verified: false.into(),
         }
     }
 
@@ -52,7 +60,8 @@ impl Checks {
     /// a privilege that the call would need later.
     pub(crate) async fn run(&self, pools: &Arc<Pools>, schema: &str) -> Result<()> {
         let mut inspection = Inspection::new(pools, schema);
-        inspection.check_rights().await?;
+        let is_verified = inspection.check_rights().await?;
+        self.is_verified.store(is_verified, Ordering::Relaxed);
         let exposure = inspection.exposure().await?;
 
         if !inspection.unchecked.is_empty() && self.unchecked.swap(false, Ordering::Relaxed) {
@@ -62,6 +71,18 @@ impl Checks {
         }
 
         self.warn_of_exposure(&MaybeRow(exposure.as_ref()), schema)
+    }
+
+    pub(crate) fn has_verified_rights(&self) -> bool {
+        self.is_verified.load(Ordering::Relaxed)
+    }
+
+    /// Repeats the check of the privileges before an acquisition. The first check proves nothing if
+    /// our user couldn't acquire locks then, for example because the tables didn't exist yet.
+    pub(crate) async fn verify_rights(&self, pools: &Arc<Pools>, schema: &str) -> Result<()> {
+        let is_verified = Inspection::new(pools, schema).check_rights().await?;
+        self.is_verified.store(is_verified, Ordering::Relaxed);
+        Ok(())
     }
 
     fn warn_of_exposure(&self, row: &MaybeRow<'_>, schema: &str) -> Result<()> {
@@ -101,8 +122,28 @@ impl Checks {
             warn!(target: "distlock", schema, tables, "{text}");
         }
 
+        // This isn't an error, because a move to another database uses a subscription on purpose.
+        if let Some(Finding { found, fix, .. }) = subscription(row)?
+            && self.subscribed.swap(false, Ordering::Relaxed)
+        {
+            warn!(target: "distlock", schema, advice = fix, "{found}");
+        }
+
         Ok(())
     }
+}
+
+/// Returns a warning if the row of `exposure.sql` shows that our tables are a logical replica.
+pub(super) fn subscription(exposure: &MaybeRow<'_>) -> Result<Option<Finding>> {
+    Ok((exposure.get("is_subscribed")? == Some(true)).then(|| {
+        Finding::warning(
+            "replicas",
+            "a logical subscription copies another database into distlock's tables, so a process \
+             that uses the other database can hold the same lock, and writes here can stop the \
+             subscription",
+            "connect all processes to the same database; after a move, drop the subscription",
+        )
+    }))
 }
 
 /// Returns the row from `exposure.sql`, if the server allows that query, and a finding for each
@@ -129,7 +170,8 @@ impl<'a> Inspection<'a> {
         }
     }
 
-    async fn check_rights(&mut self) -> Result<()> {
+    /// Fails if a privilege is missing. Returns `false` if our user can't even acquire a lock.
+    async fn check_rights(&mut self) -> Result<bool> {
         let rights = include_str!("../sql/rights.sql");
         let rights = self.query("permissions", "the database user's privileges", rights);
         let rights = rights.await?;
@@ -143,7 +185,7 @@ impl<'a> Inspection<'a> {
         }
 
         let Some(missing) = missing else {
-            return Ok(());
+            return Ok(rights.0.is_some() || !self.unchecked.is_empty());
         };
         let schema = self.schema;
         let text = format!(
@@ -155,8 +197,7 @@ impl<'a> Inspection<'a> {
 
     async fn exposure(&mut self) -> Result<Option<Row>> {
         let what = "whether the tables are UNLOGGED or accessible to public roles";
-        self.query("persistence", what, include_str!("../sql/exposure.sql"))
-            .await
+        self.query("persistence", what, EXPOSURE).await
     }
 
     /// Runs a check's query, and returns its row. If the server rejects the query, records a

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use tokio_postgres::config::SslMode;
 
-use super::catalog::{Catalog, Functions};
+use super::catalog::Catalog;
+use super::hazards::{self, MAKE_SYNCHRONOUS, SETTINGS, Standbys};
 use super::{checks, index};
 use crate::base::erased::boxed;
-use crate::builtin::Result;
+use crate::builtin::hazard::Hazard;
 use crate::builtin::net::tls::Trust;
 use crate::builtin::postgres::connecting::limits::Limits;
 use crate::builtin::postgres::connecting::target::Target;
@@ -16,12 +17,18 @@ use crate::builtin::postgres::pooling::pool::Pooled;
 use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
 use crate::builtin::postgres::queries::Query;
 use crate::builtin::postgres::queries::rows::MaybeRow;
+use crate::builtin::{Result, ServerCheck};
 use crate::store::{Finding, Severity, StoreError};
 
 /// The oldest supported version, in the format of `server_version_num`.
 const MIN_VERSION: i32 = 120_000;
 
-pub(crate) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -> Vec<Finding> {
+pub(crate) async fn diagnose(
+    pools: &Arc<Pools>,
+    schema: &str,
+    skipped: &[ServerCheck],
+    time: Duration,
+) -> Vec<Finding> {
     let unknown = |error: StoreError| {
         vec![Finding::unknown(
             "settings",
@@ -29,8 +36,8 @@ pub(crate) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -
             "check the settings manually on the server",
         )]
     };
-    let (for_task, schema) = (pools.clone(), schema.to_owned());
-    let checking = boxed(async move { of_server(&for_task, &schema, time).await });
+    let (for_task, schema, skipped) = (pools.clone(), schema.to_owned(), skipped.to_vec());
+    let checking = boxed(async move { of_server(&for_task, &schema, &skipped, time).await });
     let mut findings = pools.in_task(checking).await.unwrap_or_else(unknown);
 
     let hosts = hosts(&pools.target).await;
@@ -68,15 +75,16 @@ async fn hosts(target: &Arc<Target>) -> Result<Vec<Finding>> {
 }
 
 /// Runs the checks that query the server.
-async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<Vec<Finding>> {
+async fn of_server(
+    pools: &Arc<Pools>,
+    schema: &str,
+    skipped: &[ServerCheck],
+    time: Duration,
+) -> Result<Vec<Finding>> {
     let connection = pools.get(Purpose::Other).await?;
     let limits = Limits::within(time);
     let settings = connection
-        .ask(
-            &Query::new(include_str!("../sql/settings.sql"), schema, &[]),
-            &[],
-            limits,
-        )
+        .ask(&Query::new(SETTINGS, schema, &[]), &[], limits)
         .await?;
     let settings = MaybeRow(settings.first());
 
@@ -98,8 +106,9 @@ async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<V
     let exposure = MaybeRow(exposure.as_ref());
     findings.extend(persistence(&settings, &exposure)?);
     findings.extend(unchecked);
-    match replicas(pools, schema, time).await {
-        Ok(found) => findings.extend(found),
+    findings.extend(checks::subscription(&exposure)?);
+    match Standbys::read(pools, schema, time).await {
+        Ok(standbys) => findings.extend(replicas(&standbys, &pools.target, skipped)),
         Err(error) => findings.push(checks::unchecked("replicas", "the standbys", &error)),
     }
     findings.extend([pooler, vacuum(&settings)?]);
@@ -122,8 +131,7 @@ async fn tables(connection: &Pooled, schema: &str, time: Duration) -> Finding {
         Err(error) => return checks::unchecked("tables", "the tables and functions", &error),
     };
 
-    let repairs = catalog.repairs(Functions::Replace);
-    match repairs.map(|repairs| repairs.is_empty()) {
+    match catalog.is_intact() {
         Ok(true) => Finding::ok(
             "tables",
             format!("all tables and functions are present in the `{schema}` schema"),
@@ -156,33 +164,18 @@ fn version(settings: &MaybeRow<'_>) -> Result<Finding> {
 
 /// Checks whether a crash can lose locks and results.
 fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<Finding>> {
-    let lost = |cause: &str, fix| {
-        Finding::error(
-            "persistence",
-            format!("{cause}, so locks and results can be lost in a crash"),
-            fix,
-        )
-    };
+    let error = |hazard: Hazard| hazard.finding(Severity::Error);
 
-    let mut findings = Vec::new();
-    if settings.get("fsync")? == Some(false) {
-        findings.push(lost(
-            "the server runs with `fsync = off`",
-            "set `fsync = on`",
-        ));
-    }
+    let mut findings = Vec::from_iter(hazards::fsync(settings)?.map(error));
     if settings.get::<String>("synchronous_commit")?.as_deref() == Some("off") {
-        findings.push(lost(
-            "distlock's sessions run with `synchronous_commit = off`",
+        findings.push(Finding::error(
+            "persistence",
+            "distlock's sessions run with `synchronous_commit = off`, so locks and results can be \
+             lost in a crash",
             "run `ALTER ROLE .. SET synchronous_commit = on`",
         ));
     }
-    if let Some(tables) = exposure.get::<String>("unlogged")? {
-        findings.push(lost(
-            &format!("some tables are UNLOGGED ({tables})"),
-            "run `ALTER TABLE .. SET LOGGED`",
-        ));
-    }
+    findings.extend(hazards::unlogged(exposure)?.map(error));
 
     if findings.is_empty() && exposure.0.is_some() {
         findings.push(Finding::ok(
@@ -194,21 +187,15 @@ fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<F
 }
 
 /// Checks whether a failover can lose locks and results.
-pub(crate) async fn replicas(
-    pools: &Arc<Pools>,
-    schema: &str,
-    time: Duration,
-) -> Result<Vec<Finding>> {
-    let query = Query::new(include_str!("../sql/standbys.sql"), schema, &[]);
-    let rows = pools.query(Purpose::Other, &query, &[], time).await?;
-
-    let row = MaybeRow(rows.first());
-    let count = |name| row.get::<i64>(name).map(Option::unwrap_or_default);
-    let awaited = count("awaited")?;
-    let following = count("following")?;
-    let confirming = count("confirming")?;
-    let stalled = count("stalled")?;
-    let required = awaited - count("substitutes")?;
+fn replicas(standbys: &Standbys, target: &Target, skipped: &[ServerCheck]) -> Vec<Finding> {
+    let Standbys {
+        awaited,
+        following,
+        confirming,
+        stalled,
+        ..
+    } = *standbys;
+    let required = awaited - standbys.substitutes;
 
     let mut findings = vec![match (following, required) {
         _ if confirming < awaited => Finding::error(
@@ -220,11 +207,10 @@ pub(crate) async fn replicas(
              which a failover can lose any client's commits",
         ),
         (0, _) => Finding::of_no_replicas(),
-        (_, ..=0) => Finding::of_asynchronous_replicas(
-            &following,
-            "list the standbys in `synchronous_standby_names` and set `synchronous_commit = on`, \
-             although your application's own writes then hang while those standbys are down",
-        ),
+        (_, ..=0) => match standbys.hazard(target) {
+            Some(hazard) => hazard.finding_unless(skipped),
+            None => Finding::of_asynchronous_replicas(&following, MAKE_SYNCHRONOUS),
+        },
         _ if required < following => Finding::of_lossy_failover(
             format!(
                 "{following} connected, but only {required} must confirm each commit, so a \
@@ -247,7 +233,7 @@ pub(crate) async fn replicas(
              rebuild it, which loses any data that only that standby has",
         ));
     }
-    Ok(findings)
+    findings
 }
 
 fn pooler(is_direct: bool) -> Finding {

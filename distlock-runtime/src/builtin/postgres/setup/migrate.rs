@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
 use super::catalog::{Catalog, Functions, SCHEMA, VERSION, beyond_repair};
-use super::index;
+use super::{index, privacy};
 use crate::builtin::Result;
 use crate::builtin::postgres::errors::{db_error, has_code};
 use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
@@ -34,6 +34,8 @@ const LOCK: &str =
 /// while locks are held.
 ///
 /// [`LockManager::migrate`](crate::LockManager::migrate) creates the same tables and functions.
+/// Both revoke the privileges of the roles `anon`, `authenticated` and `web_anon` on the tables, and
+/// those of `PUBLIC` on new tables.
 ///
 /// If the results table already contains rows, the returned SQL skips the optional index that
 /// speeds up `doubts` and `jobs`, because building an index inside a transaction would block
@@ -58,9 +60,9 @@ END $$;\n\n"
 
     let tables = in_schema(SCHEMA, schema);
     let index = index::create_if_small(schema, 0);
-    format!(
-        "{create}{tables}\n{index}\n\nCOMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}';\n"
-    )
+    let revoke = privacy::revoke(schema);
+    let version = format!("COMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}'");
+    format!("{create}{tables}\n{index}\n\n{revoke};\n\n{version};\n")
 }
 
 /// Creates the missing objects, and replaces functions that differ. Needs no privileges if the

@@ -10,4 +10,4 @@ WITH answer AS (SELECT * FROM public.distlock_acquire_free($1, $2, $3, $4, $5)),
             AND (SELECT l.expires > clock_timestamp() FROM public.distlock_locks l WHERE l.key = $6) IS NOT TRUE
         ON CONFLICT (key) DO NOTHING RETURNING key
 )
-SELECT fence, <result>, EXISTS (TABLE marked) AS is_marked FROM answer
+SELECT fence, <result>, EXISTS (TABLE marked) AS is_marked, <with_flush> FROM answer

@@ -13,4 +13,4 @@
 )
 SELECT fence, <result>, ordinality, fence IS NOT NULL AND ordinality = ANY (ARRAY(
     SELECT ordinality FROM members WHERE mark = ANY (ARRAY(TABLE marked))
-)) AS is_marked FROM answers
+)) AS is_marked, <with_flush> FROM answers

@@ -43,7 +43,7 @@ WITH members AS (<members>), free AS (
         WHERE key = ANY (ARRAY(TABLE created UNION ALL TABLE updated UNION ALL TABLE deleted))
     )) AS is_replaced FROM members
 )
-SELECT is_replaced, <result>, ordinality FROM (
+SELECT is_replaced, <result>, ordinality, <with_flush> FROM (
     SELECT *, CASE WHEN NOT is_replaced THEN public.distlock_result(key) END AS result
     FROM answers OFFSET 0
 ) found

@@ -16,6 +16,7 @@ UNION ALL SELECT 'required', t.name, quote_ident(a.attname) FROM tables t
 UNION ALL SELECT 'unique', t.name, pg_get_indexdef(i.indexrelid) FROM tables t
     JOIN pg_index i ON i.indrelid = t.oid
     WHERE i.indisunique AND i.indisvalid AND i.indpred IS NULL
+UNION ALL SELECT 'public grant', '', role FROM (<public_grants>) grants
 UNION ALL SELECT 'function', p.proname::text, p.prosrc FROM pg_proc p
     JOIN schema s ON s.oid = p.pronamespace
     WHERE starts_with(p.proname, 'distlock_')

@@ -4,6 +4,7 @@
 -- - `roles`: the roles that let anonymous users read or change results. Supabase and PostgREST use
 --   `anon`, `authenticated` and `web_anon`.
 -- - `unlogged`: the unlogged tables, which a crash would empty
+-- - `is_subscribed`: whether logical replication writes to the tables
 -- - `has_tables`: whether the schema has the table of locks
 SELECT coalesce(current_schema()::text, current_setting('search_path')) AS search_path, (
     SELECT string_agg(role, ', ' ORDER BY role)
@@ -19,6 +20,10 @@ SELECT coalesce(current_schema()::text, current_setting('search_path')) AS searc
     WHERE n.nspname = $1 AND c.relname IN ('distlock_locks', 'distlock_callers', 'distlock_results')
         AND c.relpersistence = 'u'
 ) AS unlogged, EXISTS (
+    SELECT FROM pg_subscription_rel s JOIN pg_class c ON c.oid = s.srrelid
+        JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE n.nspname = $1 AND c.relname IN ('distlock_locks', 'distlock_callers', 'distlock_results')
+) AS is_subscribed, EXISTS (
     SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE n.nspname = $1 AND c.relname = 'distlock_locks'
 ) AS has_tables

@@ -18,9 +18,11 @@ WITH schema AS (
     SELECT 'EXECUTE on ' || name, has_function_privilege(to_regproc(qualifier || name), 'EXECUTE')
     FROM schema, unnest(ARRAY['distlock_renew', 'distlock_is_held', 'distlock_lock_rows',
         'distlock_release', 'distlock_grant', 'distlock_remove_ended', 'distlock_notify',
-        'distlock_save_result', 'distlock_renew_saving']) name
+        'distlock_save_result', 'distlock_renew_saving', 'distlock_result']) name
 )
 SELECT string_agg(privilege, ', ') FILTER (WHERE NOT is_granted) AS missing,
     (SELECT bool_or(row_security_active(oid)) FROM tables) AS has_policies
 FROM needs
-HAVING bool_or(privilege = 'INSERT on distlock_locks' AND is_granted)
+-- `UPDATE` is enough to acquire a lock whose key has a row.
+HAVING (SELECT has_any_column_privilege(oid, 'INSERT, UPDATE') FROM tables
+    WHERE name = 'distlock_locks')

@@ -1,4 +1,5 @@
--- Counts the standbys that a commit waits for, and the standbys that are connected:
+-- Counts the standbys that a commit waits for (`awaited`). A mark may wait for more of them, because
+-- it raises `synchronous_commit` from `off`. Also counts the standbys that are connected:
 --
 -- - `following`: those that receive the log and can be promoted
 -- - `stalled`: those that haven't started to stream, for example because they have diverged
@@ -9,12 +10,15 @@
 -- `state`, `sync_state` and `replay_lsn` are NULL unless the user has `pg_read_all_stats`. In that
 -- case, we assume that every standby works, and recognize a backup tool or a synchronous substitute
 -- by its name.
-SELECT CASE
-        WHEN current_setting('synchronous_standby_names') = ''
-            OR current_setting('synchronous_commit') IN ('off', 'local') THEN 0
+WITH setting (level, named) AS (
+    SELECT current_setting('synchronous_commit'), CASE
+        WHEN current_setting('synchronous_standby_names') = '' THEN 0
         ELSE coalesce(substring(lower(current_setting('synchronous_standby_names'))
             FROM '^ *(?:any|first)? *([0-9]+) *[(]')::bigint, 1)
-    END AS awaited,
+    END
+)
+SELECT (SELECT CASE WHEN level IN ('off', 'local') THEN 0 ELSE named END FROM setting) AS awaited,
+    (SELECT CASE WHEN level = 'local' THEN 0 ELSE named END FROM setting) AS awaited_by_marks,
     count(*) FILTER (WHERE is_standby AND coalesce(state, '') <> 'startup') AS following,
     count(*) FILTER (WHERE is_standby AND state = 'startup') AS stalled,
     count(*) FILTER (WHERE NOT is_standby AND coalesce(sync_state IN ('sync', 'quorum'),

@@ -46,6 +46,11 @@ impl PostgresStore {
         if let [lock] = locks
             && !lock.mode.is_shared()
         {
+            // Without its mark, the call goes on to `replace_result`, which checks the server.
+            let lock = &Lock {
+                mark: lock.mark.filter(|_| self.durability.is_safe()),
+                ..*lock
+            };
             let rows = self.acquire_free(lock).await?;
             let row = MaybeRow(rows.first());
             if lock.idempotent
@@ -56,10 +61,14 @@ impl PostgresStore {
 
             if let Some(fence) = row.get("fence")? {
                 self.leases.insert(locks);
+
+                // Check again, because the request may have reconnected to another server.
                 if let Some(mark) = lock.mark
                     && row.get("is_marked")? == Some(true)
+                    && self.durability.is_safe()
                 {
                     mark.confirm();
+                    self.durability.refresh_if_due();
                 }
                 return Ok(Acquired::Granted(Grant {
                     fencing_token: fencing_token(fence, lock),

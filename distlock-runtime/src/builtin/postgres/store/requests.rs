@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::PostgresStore;
+use crate::base::erased::boxed;
 use crate::builtin::expiring_map::ExpiringMap;
 use crate::builtin::postgres::connecting::limits::{Limits, Reuse};
 use crate::builtin::postgres::errors::is_connection_limit;
@@ -39,6 +40,9 @@ impl PostgresStore {
         self.pools.stop_yielding();
         if !locks.is_empty() {
             self.pools.connect_watchdog().await?;
+            if !self.checks.has_verified_rights() {
+                boxed(self.checks.verify_rights(&self.pools, &self.schema)).await?;
+            }
         }
 
         let mut guard = UnansweredGuard {

@@ -82,9 +82,6 @@ impl Connection {
             }
             self.warn(check, &finding);
         }
-        if config.replica_acks == 0 {
-            config.replica_warning.report(address, info.without_acks());
-        }
     }
 
     /// Fails if the URL is for a single server but that server is a cluster node, where only some

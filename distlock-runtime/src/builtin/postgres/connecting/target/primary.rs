@@ -80,6 +80,8 @@ struct State {
     check: Option<(Time, watch::Receiver<()>)>,
     /// The last conflict that was logged, and when.
     report: Option<(String, Time)>,
+    /// Whether a server other than the chosen one has ever answered.
+    has_seen_another: bool,
 }
 
 /// A URL's writable and unreachable addresses, for `doctor` to report.
@@ -101,6 +103,10 @@ impl Primary {
     /// Returns whether the URL has ever led to several addresses.
     pub(super) fn is_needed(&self) -> bool {
         self.next_check() != Time::FAR_FUTURE
+    }
+
+    pub(super) fn has_seen_another(&self) -> bool {
+        self.state.lock().has_seen_another
     }
 
     fn next_check(&self) -> Time {
@@ -227,6 +233,7 @@ impl Target {
             state
                 .history
                 .record(winner, &sightings, survey.is_complete());
+            state.has_seen_another |= survey.has_other_than(winner);
             if let Some((endpoint, open)) = survey.take(winner.server) {
                 state.chosen = Some((winner.clone(), endpoint));
                 connection = Some(open.in_current_term());
@@ -351,8 +358,11 @@ impl Target {
             return true;
         }
 
-        let history = &mut self.primary.state.lock().history;
-        history.record_standbys(chosen.server, &survey.sightings);
+        let mut state = self.primary.state.lock();
+        state.has_seen_another |= survey.has_other_than(chosen);
+        state
+            .history
+            .record_standbys(chosen.server, &survey.sightings);
         false
     }
 

@@ -154,6 +154,11 @@ impl Survey {
         self.sightings.iter().any(|it| it.is_rival_of(primary))
     }
 
+    /// Returns whether a server other than `known` has answered.
+    pub(super) fn has_other_than(&self, known: &Sighting) -> bool {
+        self.sightings.iter().any(|it| !it.server.is(known.server))
+    }
+
     /// Takes a connection to `server`. If several endpoints lead to it, takes the one whose host
     /// comes first in the URL.
     pub(super) fn take(&mut self, server: Server) -> Option<(Endpoint, Connection)> {
