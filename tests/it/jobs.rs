@@ -7,6 +7,8 @@ mod reserved_keys;
 mod shared_keys;
 mod spawning;
 mod stopping;
+#[cfg(feature = "clients")]
+mod stored_errors;
 mod warnings;
 
 use std::cell::Cell;

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::time::{Millis, Seconds, saturating_millis};
 use super::value::{number, text};
+use crate::base::redact::redact_urls;
 
 /// The length to which a saved error is truncated.
 pub(super) const MAX_ERROR_CHARS: usize = 500;
@@ -311,7 +312,8 @@ impl Run {
             overrun: number(saved, "overrun").map(Seconds),
             ended: number(saved, "ended").map(Seconds),
             took: number(saved, "took").map(Duration::from_millis),
-            error: text(saved, "error"),
+            // Earlier releases stored whole URLs.
+            error: text(saved, "error").as_deref().map(redact_urls),
             count: number(saved, "count").unwrap_or(1),
             is_taken: saved.get("taken") == Some(&Value::Bool(true)),
             is_revoked: saved.get("revoked") == Some(&Value::Bool(true)),

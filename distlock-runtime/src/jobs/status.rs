@@ -66,7 +66,8 @@ pub struct JobStatus {
     pub last_due: Option<SystemTime>,
     /// When the last run finished.
     pub last_end: Option<SystemTime>,
-    /// The first 500 characters of the last run's error, if that run failed.
+    /// The first 500 characters of the last run's error, if that run failed. Each URL in it is
+    /// reduced to its scheme and host.
     pub last_error: Option<String>,
     /// When the last successful run finished.
     pub last_success: Option<SystemTime>,

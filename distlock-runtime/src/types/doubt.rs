@@ -35,8 +35,8 @@ pub struct Doubt {
     pub ended: Option<SystemTime>,
     /// Why the attempt ended: the function's error, the loss of its lock, or a cancellation.
     ///
-    /// The message is at most 256 bytes long. It is `None` after a crash, or if the error has no
-    /// message.
+    /// The message is at most 256 bytes long, and each URL in it is reduced to its scheme and host.
+    /// It is `None` after a crash, or if the error has no message.
     pub error: Option<String>,
     /// The attempt's lock token, which you can use to find the attempt in the logs.
     pub token: String,

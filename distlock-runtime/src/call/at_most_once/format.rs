@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 
 use crate::Doubt;
 use crate::base::clock::{from_unix_millis, unix_millis, wall_time};
+use crate::base::redact::redact_urls;
 use crate::call::saved::{SavedCall, hex, identity_members, member};
 use crate::request::Request;
 use crate::store::{CLEARED_END, CLEARED_MARK, MARK_SUFFIX, is_cleared_mark};
@@ -202,13 +203,16 @@ impl OwnMark {
 
     /// Returns a write that records that the attempt has ended, along with its error.
     pub(super) fn ended(&self, error: Option<&str>) -> Write {
+        let error = error.map(redact_urls);
         let mut text = self.begin_write(Duration::ZERO, self.keep);
         member(&mut text, "state", Some("ended"));
         member(&mut text, "ended", Some(unix_millis()));
         member(
             &mut text,
             "error",
-            error.map(|error| truncated(error, MAX_ERROR_BYTES)),
+            error
+                .as_ref()
+                .map(|error| truncated(error, MAX_ERROR_BYTES)),
         );
         Write::of(text, self.keep)
     }
@@ -335,7 +339,8 @@ impl StoredMark {
             is_checked: has_ended && time("checked").is_some(),
             has_tail: millis("ttl").is_some(),
             ended: time("ended"),
-            error: get(record, "error"),
+            // Earlier releases stored whole URLs.
+            error: get::<String>(record, "error").as_deref().map(redact_urls),
             write: get(record, "write").unwrap_or_default(),
             text,
         })

@@ -19,6 +19,7 @@ use super::function::{
 };
 use super::parameters::{ByName, StoredParameters};
 use super::round_trip::parse;
+use crate::base::redact::redact_urls;
 use crate::base::text::OneLine;
 use crate::lease::{Lease, TOMBSTONE};
 use crate::request::{Fingerprint, Request};
@@ -55,7 +56,7 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
         Err(why) => (Some(why), None),
     };
 
-    let error = error.map(|why| OneLine(&why).to_string());
+    let error = error.map(|why| OneLine(&redact_urls(&why)).to_string());
     if let Some(why) = &error {
         lease.reporter().result_unusable(why);
     }
