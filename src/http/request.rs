@@ -110,3 +110,10 @@ pub(super) fn fingerprint(head: &Parts, content: [u8; 32]) -> String {
         .chain_update(head.uri.path());
     hex(&hash.chain_update("\n").chain_update(content).finalize())
 }
+
+/// Returns the keyed form of a fingerprint. Without the idempotency key, nobody can use this form
+/// to test a guess of the request's body.
+pub(super) fn keyed_fingerprint(key: &[u8], fingerprint: &str) -> String {
+    let hash = Sha256::new().chain_update(key).chain_update("\n");
+    hex(&hash.chain_update(fingerprint).finalize())
+}

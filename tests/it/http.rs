@@ -2,6 +2,7 @@
 
 mod at_most_once;
 mod errors;
+mod fingerprints;
 mod format;
 #[cfg(feature = "grpc")]
 pub(crate) mod hang_ups;

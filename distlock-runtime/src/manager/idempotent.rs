@@ -131,6 +131,21 @@ impl IdempotentRequest {
         }
     }
 
+    /// Also accepts a saved result or a mark whose fingerprint is `of`. Call this method after
+    /// [`fingerprint`](Self::fingerprint), whose value is still the one that is saved.
+    ///
+    /// This method exists for `IdempotencyLayer`, and isn't part of the stable API.
+    #[cfg(feature = "tower")]
+    #[doc(hidden)]
+    pub fn alternative_fingerprint(self, of: &str) -> IdempotentRequest {
+        IdempotentRequest {
+            identity: self
+                .identity
+                .and_then(|identity| identity.with_alternative_fingerprint(of)),
+            ..self
+        }
+    }
+
     /// Sets a name that identifies the work.
     ///
     /// Requests and annotated functions with the same name share their results. If the saved result

@@ -49,6 +49,8 @@ impl Identity {
 pub(crate) struct Fingerprint {
     /// The SHA-256 of the canonical form.
     pub(crate) digest: [u8; 32],
+    /// The digest of a second value that a record may have instead. It is never written.
+    pub(crate) alternative: Option<[u8; 32]>,
     /// The fingerprint as a format 1 record would store it. This is only used for comparisons, and
     /// is never written.
     pub(crate) in_format_1: Option<String>,

@@ -23,19 +23,30 @@ impl Identity {
         self,
         of: &T,
     ) -> Result<Identity, LockError> {
-        let canonical = encode(of, Form::Fingerprint).map_err(|error| {
-            invalid(
-                "fingerprint",
-                format!("the value can't be serialized: {error}"),
-            )
-        })?;
-
-        let fingerprint = Fingerprint::new(&canonical, serde_json::to_string(of).ok());
+        let fingerprint = Fingerprint::new(&canonical(of)?, serde_json::to_string(of).ok());
         Ok(Identity {
             fingerprint: Some(Box::new(fingerprint)),
             ..self
         })
     }
+
+    /// Makes the call's fingerprint also match a record whose fingerprint is `of`.
+    #[cfg(feature = "tower")]
+    pub(crate) fn with_alternative_fingerprint(mut self, of: &str) -> Result<Identity, LockError> {
+        if let Some(fingerprint) = &mut self.fingerprint {
+            fingerprint.alternative = Some(Sha256::digest(canonical(of)?).into());
+        }
+        Ok(self)
+    }
+}
+
+fn canonical<T: Serialize + ?Sized>(of: &T) -> Result<Vec<u8>, LockError> {
+    encode(of, Form::Fingerprint).map_err(|error| {
+        invalid(
+            "fingerprint",
+            format!("the value can't be serialized: {error}"),
+        )
+    })
 }
 
 impl Fingerprint {
@@ -55,6 +66,7 @@ impl Fingerprint {
         });
         Fingerprint {
             digest,
+            alternative: None,
             in_format_1,
             salted_fields: OnceLock::new(),
         }
@@ -63,10 +75,13 @@ impl Fingerprint {
     /// Returns the hash to store in a record, salted with the record's token. The salt hides
     /// whether two records have the same arguments, such as a card number.
     pub(super) fn salted(&self, token: &str) -> String {
-        hex(&Sha256::new()
-            .chain_update(token)
-            .chain_update(self.digest)
-            .finalize())
+        salted(&self.digest, token)
+    }
+
+    /// Returns whether this fingerprint matches the hash in a record that has `token`.
+    pub(super) fn matches(&self, stored: &str, token: &str) -> bool {
+        let mut digests = std::iter::once(&self.digest).chain(&self.alternative);
+        digests.any(|digest| salted(digest, token) == stored)
     }
 
     /// Returns whether this fingerprint matches the fingerprint in a format 1 record. Field order
@@ -76,6 +91,11 @@ impl Fingerprint {
             || encode(stored, Form::Fingerprint)
                 .is_ok_and(|canonical| <[u8; 32]>::from(Sha256::digest(canonical)) == self.digest)
     }
+}
+
+fn salted(digest: &[u8; 32], token: &str) -> String {
+    let hash = Sha256::new().chain_update(token).chain_update(digest);
+    hex(&hash.finalize())
 }
 
 /// Formats bytes as lowercase hexadecimal digits.

@@ -428,10 +428,9 @@ impl SavedCall<'_> {
         Ok(match (self.0.get("fingerprint"), ours) {
             (Some(theirs), Some(ours)) if format == 1 => ours.matches_format_1(theirs),
             (Some(_), Some(ours)) => {
-                self.get::<String>("fingerprint")?
-                    == self
-                        .get::<String>("token")?
-                        .map(|token| ours.salted(&token))
+                let theirs = self.get::<String>("fingerprint")?.unwrap_or_default();
+                let token = self.get::<String>("token")?;
+                token.is_some_and(|token| ours.matches(&theirs, &token))
             }
             (theirs, ours) => theirs.is_none() && ours.is_none(),
         })
