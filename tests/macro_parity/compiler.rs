@@ -119,15 +119,20 @@ impl Diagnostics {
         self.0.iter().flat_map(edits_of).collect()
     }
 
+    /// Returns the subject of each diagnostic, along with the output that a user sees for it. The
+    /// subject is its message without the notes, and the tokens that it points at.
+    pub(crate) fn with_subjects(&self) -> impl Iterator<Item = (String, &str)> {
+        let with_place = self.0.iter().filter(|it| it["spans"][0].is_object());
+        with_place.map(|message| {
+            let mut subject = vec![message["message"].as_str().unwrap().to_owned()];
+            subject.extend(findings_of(message).into_iter().map(|it| it.tokens));
+            (subject.join(" "), message["rendered"].as_str().unwrap())
+        })
+    }
+
     /// Returns the output that a user sees, without the final summary.
     pub(crate) fn rendered(&self) -> String {
-        let with_place = self
-            .0
-            .iter()
-            .filter(|message| message["spans"][0].is_object());
-        with_place
-            .map(|message| message["rendered"].as_str().unwrap())
-            .collect()
+        self.with_subjects().map(|(_, output)| output).collect()
     }
 }
 

@@ -1,20 +1,22 @@
 //! Checks that distlock builds on all supported compilers and platforms, and that it stays
-//! lightweight. Also checks that the last release's API is preserved, and that programs written for
-//! earlier releases still compile.
+//! lightweight. Also checks that the changelog announces every break of the last release's API and
+//! programs.
+
+mod api;
+mod changelog;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::command::{BUILD_DIR, ROOT, TARGET, program, quietly, succeed};
+use self::changelog::Announced;
+pub(crate) use self::changelog::RELEASED;
+use crate::command::{BUILD_DIR, ROOT, TARGET, captured, program, quietly, succeed};
 use crate::needs::{self, MACOS_RUST, OLDEST_RUST};
 use crate::programs::DEFAULT_FEATURES;
 use crate::run::Run;
 use crate::suites::Suite;
 use crate::{programs, weight};
-
-/// The most recent commit that we treat as a release.
-pub(crate) const RELEASED: &str = "c8a4123";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
 
@@ -89,11 +91,19 @@ fn semver() -> Result<(), String> {
         describe(&released, &old)?;
     }
 
+    let changelog = fs::read_to_string(Path::new(ROOT).join("CHANGELOG.md"));
+    let announced = Announced::parse(&changelog.map_err(|why| format!("CHANGELOG.md: {why}"))?);
+
     for name in ["distlock.json", "distlock_runtime.json"] {
         let mut compare = Command::new(needs::program("cargo-semver-checks"));
-        compare.args(["semver-checks", "--release-type", "minor"]);
+        compare.args(["semver-checks", "--release-type=minor", "--color=never"]);
         compare.arg("--baseline-rustdoc").arg(old.join(name));
-        quietly(compare.arg("--current-rustdoc").arg(new.join(name)))?;
+        compare.arg("--current-rustdoc").arg(new.join(name));
+
+        let (is_compatible, report) = captured(&mut compare)?;
+        if !is_compatible {
+            api::accept_announced(&report, &announced)?;
+        }
     }
     Ok(())
 }
