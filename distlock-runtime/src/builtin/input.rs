@@ -21,6 +21,13 @@ use crate::types::error::{LockError, invalid};
 /// something that looks like a separate setting is inside them.
 pub(super) fn check_url(url: &str) -> Result<(), LockError> {
     let url = Url::split(url);
+    if url.location.ends_with('&') && !url.query.is_empty() {
+        return Err(invalid(
+            "url",
+            "the URL contains `&?`; use only `?` before the first setting. If your data is stored \
+             under a name that ends with `&`, write that `&` as `%26`",
+        ));
+    }
 
     let is_login_clear = match url.credentials.unwrap_or_default() {
         // This isn't a login, but the start of a path that contains an `@`.
@@ -42,8 +49,8 @@ pub(super) fn check_url(url: &str) -> Result<(), LockError> {
         is_value_clear && !name.contains(is_separator)
     };
 
-    if is_login_clear && !url.location.contains('=') && url.query.split('&').all(is_parameter_clear)
-    {
+    let (query, _) = url.query_and_service();
+    if is_login_clear && !url.location.contains('=') && query.split('&').all(is_parameter_clear) {
         return Ok(());
     }
     Err(invalid(

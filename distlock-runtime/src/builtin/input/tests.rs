@@ -41,7 +41,7 @@ const URLS: &[(&str, Outcome)] = &[
     ("file:///srv/locks\r?prefix=a:", Fails("`%0D`")),
     // Values that ordinarily contain `=`.
     ("redis://u:zq?prefix=zq;zq=@h", Prefix("lock:")),
-    ("redis-sentinel://h?sentinel_password=zq=zq#s", Prefix("lock:")),
+    ("redis-sentinel://h?sentinel_password=zq=zq/zq=#s", Prefix("lock:")),
     ("mysql://h/d?password=zq/zq==&prefix=a:", Prefix("a:")),
     ("postgres://h?password=zq;zq=&prefix=a", Prefix("a")),
     ("postgres://h?options=-cstatement_timeout=5000", Prefix("")),
@@ -67,6 +67,7 @@ const URLS: &[(&str, Outcome)] = &[
     ("kubernetes://shop?token_file=a;token=zq", EQUALS),
     ("file:///srv/a&prefix=anna@example.com", EQUALS),
     // Other forms.
+    ("file:///srv/locks&?prefix=a:", Fails("`%26`")),
     ("redis://h?Prefix=a:", Fails("`Prefix` is not supported")),
     ("redis+unix:///run/redis.sock?Prefix=a:", Fails("lowercase")),
     ("host=h password=zq", Fails("`name=value`")),

@@ -53,6 +53,16 @@ impl<'a> Url<'a> {
         }
     }
 
+    /// Splits the query before the `#service` of a Sentinel URL. In other URLs, `#` may be part of a
+    /// password.
+    pub(crate) fn query_and_service(&self) -> (&'a str, &'a str) {
+        let is_sentinel = self.scheme.to_ascii_lowercase().ends_with("-sentinel");
+        match self.query.find('#') {
+            Some(end) if is_sentinel => self.query.split_at(end),
+            _ => (self.query, ""),
+        }
+    }
+
     /// Returns `true` if there is another `@` after the credentials, so that we can't be sure where
     /// the password ends. In that case, messages must not quote any part of the URL.
     pub(crate) fn is_ambiguous(&self) -> bool {
@@ -143,18 +153,9 @@ pub(crate) fn take_parameters<const N: usize>(
 /// Removes every occurrence of the parameter `name` from a URL. Returns the remaining URL and the
 /// decoded values.
 pub(crate) fn take_repeated(url: &str, name: &str) -> Result<(String, Vec<String>), LockError> {
-    let Url { scheme, query, .. } = Url::split(url);
-    let before = url.strip_suffix(query).unwrap_or(url);
-
-    // `#` is special only in a Sentinel URL, where it introduces the service name. In other URLs,
-    // it may be part of a password.
-    let (query, service) = if let Some(end) = query.find('#')
-        && scheme.to_ascii_lowercase().ends_with("-sentinel")
-    {
-        query.split_at(end)
-    } else {
-        (query, "")
-    };
+    let parts = Url::split(url);
+    let before = url.strip_suffix(parts.query).unwrap_or(url);
+    let (query, service) = parts.query_and_service();
 
     let mut values = Vec::new();
     let mut others = Vec::new();
