@@ -45,6 +45,9 @@ pub(crate) enum Lane {
     /// The watchdog's releases that also save a small result. They must not queue behind plain
     /// releases.
     Save,
+    /// The marks with which at-most-once functions start. They may have to wait for a slow replica,
+    /// so other writes must not queue behind them.
+    Attempt,
     /// Releases that carry a large result, along with its size in bytes. This lane limits bytes
     /// instead of requests.
     Upload(u32),
@@ -75,8 +78,12 @@ impl Lane {
         }
     }
 
+    /// Returns whether the lane serves calls that already hold their locks.
     pub(super) fn frees_locks(self) -> bool {
-        matches!(self, Lane::Cleanup | Lane::Save | Lane::Upload(_))
+        matches!(
+            self,
+            Lane::Cleanup | Lane::Save | Lane::Attempt | Lane::Upload(_)
+        )
     }
 
     /// Returns how many permits of the lane's semaphore one request takes.
@@ -91,7 +98,7 @@ impl Lane {
     /// Returns how many permits the lane's semaphore has.
     fn limit(self, shard: Shard) -> usize {
         let divisor = match self {
-            Lane::New | Lane::Cleanup | Lane::Save => 1,
+            Lane::New | Lane::Cleanup | Lane::Save | Lane::Attempt => 1,
             Lane::Waiter => 2,
             Lane::Backlog => 4,
             Lane::Yielding => 8,

@@ -364,10 +364,12 @@ impl KeyLayout {
     }
 }
 
-/// A check of a server's settings. All checks but `Replication` apply only to Redis.
+/// A check of a server's settings. `Persistence` and `Replication` can be skipped on every store,
+/// and the other checks apply only to Redis.
 ///
-/// If the setting is dangerous, the lock manager logs a warning once. Use
-/// [`skip_check`](crate::LockManagerBuilder::skip_check) to turn a check off.
+/// If a setting is dangerous, the lock manager logs a warning once. If the setting proves that the
+/// server can forget an attempt, `#[once]` and `at_most_once` calls also fail without starting their
+/// functions. Use [`skip_check`](crate::LockManagerBuilder::skip_check) to turn a check off.
 ///
 /// On Redis, all checks but `Scripts` need the `+info` permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -376,25 +378,27 @@ pub enum ServerCheck {
     /// Checks whether the server is older than the versions that distlock is tested with.
     Version,
     /// Checks whether the server is a replica, which can't grant locks.
+    ///
+    /// If you skip this check, a replica that accepts writes grants locks that its primary can't see.
     Role,
     /// Checks whether the server evicts keys when it runs low on memory (`maxmemory-policy`).
     ///
-    /// Such a server may evict locks that are still held.
+    /// Such a server may evict locks that are still held, and the marks of at-most-once calls.
     Eviction,
-    /// Checks whether the server loses held locks when it restarts (`appendonly no`).
+    /// Checks whether the server loses its latest writes when it restarts, as Redis does with
+    /// `appendonly no`.
     ///
-    /// This check can't detect the problem while the server is loading its data.
+    /// On Redis, this check can't detect the problem while the server is loading its data.
     Persistence,
     /// Checks whether a Valkey server is running without its Lua module.
     ///
     /// Such a server supports only exclusive locks, without fencing tokens or `idempotent`. A call
     /// with `wait` fails if the lock is busy, so use `retry` instead.
     Scripts,
-    /// Checks whether Redis, PostgreSQL or MySQL has asynchronous replicas, which can lose a saved
-    /// result in a failover.
+    /// Checks whether a failover could lose the mark of a `#[once]` or `at_most_once` call.
     ///
-    /// The warning appears only after a `#[once]` or `at_most_once` call. You can skip this check
-    /// on any store.
+    /// On Redis, such a call waits until the replicas have its mark. On PostgreSQL and MySQL, it is
+    /// refused if the URL lists several hosts and the replication is asynchronous.
     Replication,
 }
 

@@ -3,6 +3,8 @@
 //! A store derives its hazards from what the server reports, so a setting that the server hides is
 //! never a hazard. The same list refuses a call and produces the findings of `doctor`.
 
+use std::fmt;
+
 use super::ServerCheck;
 use crate::base::erased::boxed;
 pub(crate) use crate::store::is_loopback;
@@ -48,7 +50,6 @@ impl Hazard {
 
     /// Returns what `doctor` reports for a hazard that is only a warning once the application has
     /// accepted it.
-    #[cfg(any(feature = "postgres", feature = "mysql"))]
     pub(crate) fn finding_unless(&self, skipped: &[ServerCheck]) -> Finding {
         if skipped.contains(&self.check) {
             return self.finding(Severity::Warning);
@@ -69,6 +70,12 @@ impl Hazard {
             ServerCheck::Role | ServerCheck::Replication => "replicas",
         };
         Finding::problem(severity, check, &*self.found, &*self.fix)
+    }
+}
+
+impl fmt::Display for Hazard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.found, self.fix)
     }
 }
 

@@ -87,8 +87,8 @@
 //! mark.
 //!
 //! Each rewrite by a running attempt also restores a lost mark. If the process crashes before the
-//! next rewrite, no record of the attempt remains. With `replica_acks`, only the first write of a
-//! mark waits for the store's replicas.
+//! next rewrite, no record of the attempt remains. Only the first write of a mark waits for the
+//! store's replicas, and only that write is refused by a store that forgets (`Lock::starts_attempt`).
 //!
 //! With `on_drop = finish`, a call that is dropped during `recover` lets `recover` complete, but
 //! doesn't start the function. A result that `recover` finds is saved. If it finds nothing and

@@ -27,14 +27,14 @@ const MAX_FOREGROUND_PAUSE: Duration = Duration::from_secs(1);
 pub(super) const MAX_BACKGROUND_PAUSE: Duration = Duration::from_secs(5);
 
 /// The reason for a request, which determines what the request waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose<'a> {
     /// The work can't start until this write completes. Replicas must confirm the write, just as
     /// they confirm a lock.
     Start,
     /// Like `Start`, for the mark with which an at-most-once function starts. See
-    /// `Lock::starts_attempt`.
-    Attempt,
+    /// `Lock::starts_attempt` and `Lock::holder`.
+    Attempt(Option<&'a Lock<'a>>),
     /// The work is running or has finished. Like a renewal, the write doesn't wait for replicas.
     Progress,
     /// The write deletes the mark of a key that already has a result. It uses the admission lane
@@ -67,7 +67,7 @@ impl Engine {
     pub(crate) async fn read_value(
         &self,
         request: &Request,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
     ) -> Result<Option<String>, StoreError> {
         self.admission().preflight.migrated().await?;
         let permit = self.admit(request, purpose).await?;
@@ -79,7 +79,7 @@ impl Engine {
     pub(super) async fn value_status(
         &self,
         request: &Request,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
     ) -> Result<Option<LockStatus>, StoreError> {
         self.status(request, value_lock(request), purpose).await
     }
@@ -88,7 +88,7 @@ impl Engine {
     pub(super) async fn read_result(
         &self,
         call: &Request,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
     ) -> Result<Option<String>, StoreError> {
         let permit = self.admit(call, purpose).await?;
         permit.watch(self.store.result(result_lock(call))).await
@@ -99,7 +99,7 @@ impl Engine {
     pub(super) async fn result_status(
         &self,
         call: &Request,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
     ) -> Result<Option<LockStatus>, StoreError> {
         self.status(call, result_lock(call), purpose).await
     }
@@ -123,7 +123,7 @@ impl Engine {
         request: &Arc<Request>,
         Replacement { old, new, keep }: Replacement<'_>,
         old_tail: Option<&str>,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
     ) -> Result<Swap, StoreError> {
         let permit = self.admit(request, purpose).await?;
 
@@ -138,9 +138,14 @@ impl Engine {
         };
 
         let locks = acquisition.locks(request.settings.command_timeout);
+        let (starts_attempt, holder) = match purpose {
+            Purpose::Attempt(holder) => (true, holder),
+            _ => (false, None),
+        };
         let lock = Lock {
             is_of_holder: matches!(purpose, Purpose::Progress | Purpose::Deletion),
-            starts_attempt: purpose == Purpose::Attempt,
+            starts_attempt,
+            holder,
             result_tail: old_tail,
             ..*locks.first().ok_or_else(key_is_busy)?
         };
@@ -225,7 +230,7 @@ impl Engine {
         &self,
         request: &Request,
         lock: Lock<'_>,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
     ) -> Result<Option<LockStatus>, StoreError> {
         let permit = self.admit(request, purpose).await?;
         match permit.watch(self.store.status(lock)).await {
@@ -238,9 +243,10 @@ impl Engine {
     ///
     /// Requests for marks and job state use the same lanes as releases. Those lanes take priority
     /// over acquisitions, so calls can't start faster than their values are written and deleted.
-    async fn admit(&self, request: &Request, purpose: Purpose) -> Result<Permit, StoreError> {
+    async fn admit(&self, request: &Request, purpose: Purpose<'_>) -> Result<Permit, StoreError> {
         let lane = match purpose {
-            Purpose::Start | Purpose::Attempt | Purpose::Progress => Lane::Save,
+            Purpose::Start | Purpose::Progress => Lane::Save,
+            Purpose::Attempt(_) => Lane::Attempt,
             Purpose::Deletion => Lane::Cleanup,
             Purpose::Operator => return Ok(Permit::default()),
         };

@@ -168,7 +168,7 @@ impl<T: Format> SharedValue<T> {
     /// `change` is called again with the current value. Returns the output of the last call.
     pub(super) async fn change<O: Send>(
         &self,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
         mut change: impl FnMut(&mut T) -> Result<O, LockError> + Send,
     ) -> Result<O, LockError> {
         // The closure is always called, so this error is never returned.
@@ -185,7 +185,7 @@ impl<T: Format> SharedValue<T> {
     /// returns `false`.
     async fn change_if(
         &self,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
         change: &mut (dyn FnMut(&mut T) -> bool + Send),
     ) -> Result<(), LockError> {
         let (mut pause, mut backed_off) = (Duration::ZERO, Duration::ZERO);
@@ -239,7 +239,7 @@ impl<T: Format> SharedValue<T> {
         &self,
         old: &Seen<T>,
         mut value: T,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
     ) -> Result<Option<Arc<Seen<T>>>, LockError> {
         value.count_write();
         let new = record_of(&value, old.text.as_ref().map_or(0, String::len));

@@ -154,6 +154,13 @@ impl Lease {
         }
     }
 
+    /// Returns whether an at-most-once call is using this lease.
+    pub(super) fn has_marks(&self) -> bool {
+        let is_alive = |mark: &Weak<dyn Mark>| mark.strong_count() > 0;
+        let state = self.0.mark_state.get();
+        state.is_some_and(|state| state.lock().marks.iter().any(is_alive))
+    }
+
     fn marks(&self) -> Vec<Arc<dyn Mark>> {
         self.0
             .mark_state

@@ -131,7 +131,12 @@ impl Renewals {
         for renewal in &self.batch {
             let ours = renewal.lease.acquisition().locks(timeout);
             origins.extend((0..ours.len()).map(|key| (renewal, key)));
-            locks.extend_from_slice(&ours);
+
+            let has_attempt = renewal.lease.has_marks();
+            locks.extend(ours.iter().map(|&lock| Lock {
+                has_attempt,
+                ..lock
+            }));
         }
 
         let answer = |index: usize, answer| {

@@ -74,6 +74,8 @@ pub(crate) enum Cause {
     NotSuspended,
     /// A cluster node has the lock, although it redirected a script that has several keys.
     LockIsHere,
+    /// The server that was to record an attempt doesn't have the attempt's lock.
+    LockIsGone,
 }
 
 impl StoreError {

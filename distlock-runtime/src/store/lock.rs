@@ -83,6 +83,11 @@ pub struct Lock<'a> {
     /// store must fail if it provably forgets such a write, and must wait until the write can be
     /// expected to survive a failover.
     pub(crate) starts_attempt: bool,
+    /// With `starts_attempt`, the lock that the call holds on the mark's key. It is `None` behind a
+    /// wrapper, which may have changed that lock or sent it elsewhere.
+    pub(crate) holder: Option<&'a Lock<'a>>,
+    /// Whether this renewal keeps an at-most-once function running.
+    pub(crate) has_attempt: bool,
     /// Whether [`Store::wait`](super::Store::wait) is allowed to serve waiters in any order instead
     /// of using a queue.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
@@ -158,6 +163,8 @@ impl<'a> Lock<'a> {
             replaces_result: false,
             is_of_holder: false,
             starts_attempt: false,
+            holder: None,
+            has_attempt: false,
             allows_any_order: false,
             was_ours: false,
             is_standby: false,

@@ -37,6 +37,7 @@ impl OwnedLock {
                 save: None,
                 mark: None,
                 result_tail: None,
+                holder: None,
                 ..*lock
             },
         }

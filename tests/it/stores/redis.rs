@@ -12,6 +12,7 @@ mod checks;
 pub(crate) mod clocks;
 mod cluster;
 mod commands;
+mod confirmation;
 mod connecting;
 mod differential;
 mod fencing;
@@ -28,6 +29,7 @@ mod reconnecting;
 #[cfg(feature = "new-servers")]
 mod redis_6;
 mod redlock;
+mod refusals;
 mod renewal;
 mod replicas;
 mod rollbacks;

@@ -2,6 +2,8 @@
 //! requests.
 
 pub(super) mod replicas;
+mod attempts;
+mod confirmation;
 pub(super) mod unanswered;
 pub(super) mod acquire;
 pub(super) mod renew;

@@ -2,6 +2,7 @@
 
 pub(super) mod batches;
 pub(super) mod capabilities;
+pub(super) mod info;
 pub(super) mod errors;
 pub(super) mod error_reply;
 pub(super) mod scripts;

@@ -3,6 +3,7 @@
 pub(super) mod pool;
 pub(super) mod connector;
 pub(super) mod checks;
+pub(super) mod survey;
 pub(super) mod connection;
 pub(super) mod ack_batch;
 pub(super) mod sentinel;

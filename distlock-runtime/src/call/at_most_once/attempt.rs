@@ -142,7 +142,12 @@ impl MarkedAttempt {
             ),
         };
         let write = self.mark.running(horizon.length);
-        let swap = self.slot.swap(old.text(), &write, Purpose::Attempt).await;
+
+        let locks = self.root().acquisition().locks(Duration::ZERO);
+        let is_unwrapped = self.slot.engine.capabilities(key).carries_marks;
+        let holder = locks.iter().find(|lock| lock.key == key);
+        let purpose = Purpose::Attempt(holder.filter(|_| is_unwrapped));
+        let swap = self.slot.swap(old.text(), &write, purpose).await;
 
         match &swap {
             Ok(Swap::Done) => self.state().mark_confirmed(write.text, horizon),

@@ -192,7 +192,7 @@ impl MarkSlot {
         &self,
         old: Option<&str>,
         new: &Write,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
     ) -> Result<Swap, StoreError> {
         let replacement = Replacement {
             old,
@@ -296,7 +296,7 @@ impl MarkSlot {
     pub(super) async fn date(
         &self,
         mark: StoredMark,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
     ) -> Result<DatedMark, StoreError> {
         let mut dated = self.read_age(mark).await?;
 
@@ -364,7 +364,7 @@ impl MarkSlot {
     }
 
     /// Returns the `Purpose` that admission control uses for this slot's reads.
-    fn read_purpose(&self) -> Purpose {
+    fn read_purpose(&self) -> Purpose<'static> {
         // If the read isn't for an at-most-once call, it must be for an operator, because nothing
         // else accesses marks.
         if self.call.settings.at_most_once {

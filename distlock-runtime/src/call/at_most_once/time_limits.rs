@@ -8,7 +8,7 @@ use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::Engine;
 use crate::call::nested::frames;
-use crate::store::StoreError;
+use crate::store::{Cause, StoreError};
 use crate::types::options::Settings;
 use crate::{Lease, LockError, LostReason};
 
@@ -118,7 +118,8 @@ pub(super) async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
             None
         };
         let until = match until {
-            Some(until) if source.is_transient() => until,
+            // Only a new call can acquire the lock again.
+            Some(until) if source.is_transient() && !source.is(Cause::LockIsGone) => until,
             _ => {
                 let operation = format!("mark the start of `{}`", attempt.lease.key());
                 return Err(slot.engine.store_error(operation, attempts, source));

@@ -84,7 +84,7 @@ impl StateRecord {
     /// Changes the state, as [`SharedValue::change`] does.
     pub(in crate::jobs) async fn change<T: Send>(
         &self,
-        purpose: Purpose,
+        purpose: Purpose<'_>,
         mut change: impl FnMut(&mut State) -> Result<T, LockError> + Send,
     ) -> Result<Changed<T>, LockError> {
         // Take this snapshot before the first request. If a reply is then older than the snapshot,

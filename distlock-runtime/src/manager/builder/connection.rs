@@ -289,16 +289,17 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Disables one of the warnings about the server's settings.
+    /// Disables one check of the server's settings, along with its warning and its refusal.
     ///
-    /// Call this method once for each warning that you want to disable.
+    /// **If you skip `Eviction`, `Persistence` or `Replication`, a `#[once]` function can run
+    /// twice.** Call this method once for each check that you want to disable.
     ///
     /// # Examples
     ///
     /// ```
     /// use distlock::{LockManager, ServerCheck};
     ///
-    /// // Persistence is deliberately off on this server, so don't warn about it on every start.
+    /// // This server is only used for tests, so it may lose its data.
     /// let builder = LockManager::builder()
     ///     .url("redis://127.0.0.1")
     ///     .skip_check(ServerCheck::Persistence);

@@ -176,10 +176,9 @@ async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockErr
     let lock = || manager.lock("k");
     let held = async || server.set_for(&redis_key("k"), ANOTHER, FOREVER).await;
     match right {
-        "+set" | "+wait" | "~lock:*" | "+get" | "+del" | "+pexpire" | "+eval" | "+evalsha" => {
-            lock().acquire().await.unwrap_err()
-        }
-        "+getrange" | "+pttl" => {
+        "+set" | "+wait" | "~lock:*" | "+get" | "+del" | "+pexpire" | "+pttl" | "+eval"
+        | "+evalsha" => lock().acquire().await.unwrap_err(),
+        "+getrange" => {
             held().await;
             lock().acquire().await.unwrap_err()
         }
@@ -232,7 +231,8 @@ async fn the_error_names_each_missing_acl_rule() {
         let builder = || builder(url(&server)).replica_acks(u32::from(right == "+wait"));
         // If any of these commands were denied, a lock could be acquired but not renewed or
         // released, so connecting must fail.
-        let manager = if ["+get", "+del", "+pexpire", "+eval", "+evalsha"].contains(&right) {
+        let essential = ["+get", "+del", "+pexpire", "+pttl", "+eval", "+evalsha"];
+        let manager = if essential.contains(&right) {
             assert_named(&url(&server), &format!("'{}'", &right[1..])).await;
             builder().build_lazy().unwrap()
         } else {

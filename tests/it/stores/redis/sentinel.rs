@@ -1,5 +1,6 @@
 //! Tests that the client finds the primary even if some sentinels are down, wrong or out of date.
 
+mod attempts;
 pub(crate) mod failover;
 mod isolation;
 

@@ -5,8 +5,10 @@
 //! whose reply was lost.
 
 use std::slice::from_ref;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join;
 use redis::Value;
 
 use super::eval::too_few;
@@ -18,7 +20,9 @@ use crate::builtin::redis::protocol::address::elements;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::errors::{is_ask, is_cross_slot, is_wrong_type};
 use crate::builtin::redis::protocol::outcomes::RenewReply;
-use crate::builtin::redis::protocol::scripts::{ACQUIRE, Eval, SHARE, TRANSFER, WAIT, millis};
+use crate::builtin::redis::protocol::scripts::{
+    ACQUIRE, Eval, SHARE, Script, TRANSFER, WAIT, millis,
+};
 use crate::builtin::redis::protocol::value::{
     OTHER_PROGRAM, is_bare_lock, is_revoked, is_value_of, owner,
 };
@@ -26,7 +30,7 @@ use crate::builtin::redis::transport::connection::{Connection, Reply, since, tim
 use crate::builtin::redis::transport::socket::Outgoing;
 use crate::builtin::wait::waiters::AcquireReply;
 use crate::store::{
-    Boxed, Cause, Grant, HolderKind, Lock, LockMode, Refusal, StoreError, WILL_QUEUE,
+    Boxed, Cause, Grant, HolderKind, Lock, LockMode, MarkChange, Refusal, StoreError, WILL_QUEUE,
 };
 use crate::types::options::Options;
 
@@ -73,6 +77,15 @@ impl Connection {
         locks: &[Lock<'_>],
         kind: AcquireKind<'_>,
     ) -> Result<AcquireReply> {
+        if self.may_be_replica() {
+            boxed(self.ensure_primary(timeout_of(locks))).await?;
+        }
+        if let Some(lock) = locks.first().filter(|lock| lock.mode.is_shared())
+            && !self.endpoint.setup.may_share.load(Ordering::Relaxed)
+        {
+            boxed(self.check_share_rights(lock)).await?;
+        }
+
         if let ([lock], AcquireKind::Transfer(from)) = (locks, kind) {
             return boxed(self.transfer(from, lock)).await;
         }
@@ -256,29 +269,54 @@ impl Connection {
             _ => &ACQUIRE,
         };
 
-        let mut mark = match kind {
-            AcquireKind::First => self.mark_to_send(lock),
-            AcquireKind::Retry | AcquireKind::Wait | AcquireKind::Transfer(_) => None,
-        };
-        let reply = loop {
-            match self
-                .execute(Eval::One(script, lock, mark), lock.timeout)
-                .await
-            {
-                // The mark is on another shard, so it needs its own request.
-                Err(error) if mark.is_some() && is_cross_slot(&error) => mark = None,
-                reply => break reply?,
+        // A mark that has to be refused or confirmed needs its own request (see `attempts.rs`).
+        let mark = match lock.mark {
+            Some(_) if kind == AcquireKind::First && self.keeps_marks_alone() => {
+                self.mark_to_send(lock)
             }
+            _ => None,
+        };
+
+        let acquiring = self.run_acquisition(script, lock, mark);
+        let (reply, is_surveyed) = if mark.is_some() && self.is_survey_due() {
+            let surveying = boxed(self.read_survey(lock.timeout));
+            let (reply, survey) = boxed(join(acquiring, surveying)).await;
+            (reply?, survey.is_ok() && self.keeps_marks_alone())
+        } else {
+            (acquiring.await?, true)
         };
 
         let status = elements(&reply).first().unwrap_or(&reply);
-        if let Some(mark) = lock.mark
+        if let Some(mark) = mark
+            && is_surveyed
             && *status == Value::Int(GRANTED_WITH_MARK)
         {
             mark.confirm();
         }
 
         self.parse_reply(&reply, from_ref(lock), kind).await
+    }
+
+    /// Runs an acquisition script, which also creates `mark` if that is possible.
+    async fn run_acquisition(
+        &self,
+        script: &'static Script,
+        lock: &Lock<'_>,
+        mut mark: Option<&MarkChange>,
+    ) -> Result<Value> {
+        loop {
+            let eval = Eval::One(script, lock, mark);
+            match self.execute(eval, lock.timeout).await {
+                // The mark is on another shard, so it needs its own request.
+                Err(error) if mark.is_some() && is_cross_slot(&error) => mark = None,
+                reply => return reply,
+            }
+        }
+    }
+
+    /// Returns whether, by the last reading, a mark is safe as soon as this server has written it.
+    fn keeps_marks_alone(&self) -> bool {
+        self.seems_safe() && !self.needs_confirmation() && !self.may_be_replica()
     }
 
     /// Acquires several locks atomically, with `ACQUIRE_ALL`.

@@ -3,11 +3,16 @@
 use std::time::Duration;
 
 use crate::builtin::ServerCheck;
+use crate::builtin::hazard::Hazard;
 use crate::builtin::redis::protocol::command::Command;
-use crate::builtin::redis::transport::checks::{AWAIT_REPLICAS, Info};
+use crate::builtin::redis::protocol::info::Info;
 use crate::builtin::redis::transport::connection::Connection;
 use crate::builtin::redis::transport::connector::waiters_poll;
 use crate::store::{Finding, Severity};
+
+/// The advice for replicas that don't all confirm each lock.
+const AWAIT_REPLICAS: &str = "set `replica_acks` to the number of replicas, although no lock can \
+    then be acquired while a replica is down, including after a failover";
 
 /// How a lock survives the failure of its server.
 #[derive(Clone, Copy)]
@@ -16,6 +21,13 @@ pub(crate) enum Replication {
     Acks(u32),
     /// Other independent servers have copies (Redlock).
     Quorum,
+}
+
+/// The reasons for which calls accept a risky setting.
+#[derive(Clone, Copy, Default)]
+struct Leniency<'a> {
+    is_local: bool,
+    skipped: &'a [ServerCheck],
 }
 
 impl Connection {
@@ -28,7 +40,11 @@ impl Connection {
         let info = self.request(&Command::new("INFO"), timeout).await;
         let mut findings = match info.and_then(|info| self.text(&info)) {
             Ok(info) => {
-                let mut findings = judge(&Info(&info), replication);
+                let leniency = Leniency {
+                    is_local: self.endpoint.is_local,
+                    skipped: &self.endpoint.setup.config.skipped_checks,
+                };
+                let mut findings = judge(&Info(&info), replication, leniency);
                 if self.endpoint.primary.is_some() {
                     findings.extend(isolation(&Info(&info), replication));
                 }
@@ -52,18 +68,10 @@ impl Connection {
 }
 
 /// Returns four findings: version, eviction, persistence and replicas.
-fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
-    let problems = info.problems(matches!(replication, Replication::Acks(1..)));
-    let judged = |check, name, severity, good: &str| match problems
-        .iter()
-        .find(|(found, _)| *found == check)
-    {
-        Some((_, text)) => {
-            let (found, fix) = text
-                .rsplit_once("; ")
-                .unwrap_or((text, "upgrade the server"));
-            Finding::problem(severity, name, found, fix)
-        }
+fn judge(info: &Info<'_>, replication: Replication, leniency: Leniency<'_>) -> Vec<Finding> {
+    let risks = info.risks();
+    let judged = |check, name, good: &str| match risks.iter().find(|risk| risk.check == check) {
+        Some(risk) => finding_of(risk, info, leniency),
         None => Finding::ok(name, good),
     };
 
@@ -72,40 +80,15 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
         (None, version) => format!("Redis {}", version.unwrap_or("(unknown version)")),
     };
 
-    // Redis evicts nothing until a memory limit is set, so without a limit an unsafe policy is only
-    // a warning.
-    let eviction = if info.field("maxmemory") == Some("0") {
-        Severity::Warning
-    } else {
-        Severity::Error
-    };
-    let age = if info.is_too_old() {
-        Severity::Error
-    } else {
-        Severity::Warning
-    };
-    // If replicas confirm each lock, missing persistence is only a warning. The lock survives
-    // unless the server and its replicas all fail together.
-    let persistence = match replication {
-        Replication::Acks(1..) => Severity::Warning,
-        _ => Severity::Error,
-    };
-
-    let role = judged(ServerCheck::Role, "replicas", Severity::Error, "");
+    let role = judged(ServerCheck::Role, "replicas", "");
     let mut findings = vec![
-        judged(ServerCheck::Version, "version", age, &version),
+        judged(ServerCheck::Version, "version", &version),
         judged(
             ServerCheck::Eviction,
             "eviction",
-            eviction,
             "`maxmemory-policy noeviction`",
         ),
-        judged(
-            ServerCheck::Persistence,
-            "persistence",
-            persistence,
-            "`appendonly yes`",
-        ),
+        judged(ServerCheck::Persistence, "persistence", "`appendonly yes`"),
         if role.severity == Severity::Ok {
             replicas(info, replication)
         } else {
@@ -133,11 +116,37 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
     findings
 }
 
+/// Reports a risky setting, as an error if it makes the store refuse at-most-once calls.
+fn finding_of(risk: &Hazard, info: &Info<'_>, leniency: Leniency<'_>) -> Finding {
+    if info.hazards(leniency.is_local).contains(risk) {
+        return risk.finding_unless(leniency.skipped);
+    }
+
+    let is_error = match risk.check {
+        ServerCheck::Version => info.is_too_old(),
+        ServerCheck::Role => true,
+        // `doctor` may be running on the server's own machine, unlike the application.
+        check => info.hazards(false).contains(risk) && !leniency.skipped.contains(&check),
+    };
+    risk.finding(if is_error {
+        Severity::Error
+    } else {
+        Severity::Warning
+    })
+}
+
 /// Compares the number of connected replicas with what `replication` needs.
 fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
     let connected = info.replicas();
     match (connected, replication) {
-        (_, Replication::Acks(0)) | (0, Replication::Quorum) => info.without_acks(),
+        (0, Replication::Acks(0) | Replication::Quorum) => Finding::of_no_replicas(),
+        (_, Replication::Acks(0)) => Finding::of_lossy_failover(
+            format!(
+                "{connected} connected; `#[once]` and `at_most_once` wait for them, but a failover \
+                can lose another call's lock or result"
+            ),
+            AWAIT_REPLICAS,
+        ),
         (_, Replication::Quorum) => Finding::warning(
             "replicas",
             format!(
@@ -192,7 +201,7 @@ mod tests {
     use super::*;
 
     fn problems(info: &str, replication: Replication) -> Vec<(&'static str, Severity)> {
-        let findings = judge(&Info(info), replication)
+        let findings = judge(&Info(info), replication, Leniency::default())
             .into_iter()
             .filter(|finding| finding.severity != Severity::Ok);
         findings

@@ -33,10 +33,9 @@ use crate::base::task;
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::scripts::{Script, millis};
-use crate::builtin::redis::transport::ack_batch::{AckSender, AckWaiter, Renewal};
+use crate::builtin::redis::transport::ack_batch::{AckSender, AckWaiter, ScriptCall};
 use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
 use crate::builtin::redis::transport::pool::Pool;
-use crate::builtin::redis::transport::sentinel::Primary;
 use crate::store::{Cause, Lock, StoreError};
 
 /// The maximum time that a renewal waits for replicas. It is short because `WAIT` blocks the
@@ -96,42 +95,6 @@ impl Replicas {
         }
     }
 
-    /// Fails if a Sentinel primary appears to be isolated. The renewals just sent over `connection`
-    /// can't be trusted in that case, because a new primary may be granting the same locks.
-    ///
-    /// Replicas are checked only while most sentinels are silent, so a dead replica alone never
-    /// causes a lost lock. `WAIT` runs on the renewals' own connection, because opening a new
-    /// connection would need a sentinel.
-    pub(crate) async fn check_isolation(
-        &self,
-        connection: &Connection,
-        timeout: Duration,
-    ) -> Result<()> {
-        let primary = connection.endpoint.primary.as_ref();
-        let has_majority = || primary.is_none_or(Primary::has_majority);
-        if has_majority() {
-            return Ok(());
-        }
-
-        let wait = Command::new("WAIT")
-            .number(u64::from(self.count))
-            .number(millis(MAX_RENEWAL_WAIT.min(timeout / 4)));
-        let confirmed = connection.number(&connection.request(&wait, timeout).await?)?;
-
-        // Before failing, check again whether a majority of the sentinels reports this primary. The
-        // background poll of the sentinels may simply have been late, and finished during the
-        // `WAIT`.
-        if confirmed >= i64::from(self.count) || has_majority() {
-            return Ok(());
-        }
-        Err(StoreError::transient(format!(
-            "{} may be isolated by a network partition: a majority of the sentinels can't be \
-             reached, and only {confirmed} of {} replicas confirmed the renewal",
-            connection.address(),
-            self.count
-        )))
-    }
-
     /// Joins the batch of callers that share a `WAIT` on this connection, and waits for the result.
     async fn join_batch(
         &self,
@@ -145,7 +108,7 @@ impl Replicas {
         let renewals = locks.iter().map(|lock| {
             let script = write(lock);
             (
-                script,
+                &script.source,
                 script.command(script.source.by_text(), lock, connection.identity()),
             )
         });
@@ -154,7 +117,7 @@ impl Replicas {
         let limit = timeout * 15 / 16;
         let (reply, result) = oneshot::channel();
         let member = AckWaiter {
-            renewals: renewals.collect(),
+            scripts: renewals.collect(),
             deadline: Time::after(limit),
             reply,
         };
@@ -163,9 +126,47 @@ impl Replicas {
         }
 
         match tokio::time::timeout(limit, result).await {
-            Ok(Ok(result)) => result,
+            Ok(Ok(result)) => result.map(drop),
             _ => Err(timed_out(connection, self.count, wait_time(limit))),
         }
+    }
+}
+
+impl Connection {
+    /// Fails if a Sentinel primary appears to be isolated. The renewals just sent over this
+    /// connection can't be trusted in that case, because a new primary may be granting the same locks.
+    ///
+    /// Replicas are checked only while most sentinels are silent, so a dead replica alone never
+    /// causes a lost lock. `WAIT` runs on the renewals' own connection, because opening a new
+    /// connection would need a sentinel.
+    pub(crate) async fn check_isolation(&self, timeout: Duration) -> Result<()> {
+        let Some(primary) = self.endpoint.primary.as_ref() else {
+            return Ok(());
+        };
+        let wanted = match self.endpoint.setup.config.replica_acks {
+            0 => primary.candidates(),
+            explicit => explicit.into(),
+        };
+        if wanted == 0 || primary.has_majority() {
+            return Ok(());
+        }
+
+        let wait = Command::new("WAIT")
+            .number(wanted)
+            .number(millis(MAX_RENEWAL_WAIT.min(timeout / 4)));
+        let confirmed = self.number(&self.request(&wait, timeout).await?)?;
+
+        // Before failing, check again whether a majority of the sentinels reports this primary. The
+        // background poll of the sentinels may simply have been late, and finished during the
+        // `WAIT`.
+        if confirmed.unsigned_abs() >= wanted || primary.has_majority() {
+            return Ok(());
+        }
+        Err(StoreError::transient(format!(
+            "{} may be isolated by a network partition: a majority of the sentinels can't be \
+             reached, and only {confirmed} of {wanted} replicas confirmed the renewal",
+            self.address()
+        )))
     }
 }
 
@@ -190,7 +191,7 @@ async fn send_batch(
 
     let renewals = members
         .iter()
-        .flat_map(|member| &member.renewals)
+        .flat_map(|member| &member.scripts)
         .map(|(_, renewal)| renewal.clone());
     let wait = Command::new("WAIT")
         .number(u64::from(count))
@@ -212,10 +213,10 @@ async fn send_batch(
 
     let mut unconfirmed = Vec::new();
     for (index, member) in members.into_iter().enumerate() {
-        match are_held(connection, &member.renewals, replies.by_ref()) {
+        match are_held(connection, &member.scripts, replies.by_ref()) {
             // Don't fail this caller yet, because it may have time left for another `WAIT`.
             Ok(()) if enough.is_err() && index > 0 => unconfirmed.push(member),
-            held => member.complete(held.and_then(|()| enough.clone())),
+            held => member.complete(held.and(enough.clone()).map(|()| Value::Int(1))),
         }
     }
     unconfirmed
@@ -255,7 +256,7 @@ fn timed_out(connection: &Connection, count: u32, wait_time: Duration) -> StoreE
 /// Consumes the replies to one caller's renewals in a batch. Fails unless all of them succeeded.
 fn are_held(
     connection: &Connection,
-    renewals: &[Renewal],
+    renewals: &[ScriptCall],
     replies: &mut impl Iterator<Item = Result<Value, RedisError>>,
 ) -> Result<()> {
     // Consume all of this member's replies up front. Otherwise, an early return would leave some of
@@ -263,7 +264,7 @@ fn are_held(
     let replies: Vec<_> = renewals.iter().zip(replies).collect();
 
     for ((script, _), renewed) in replies {
-        let explain = |error| connection.endpoint.explain(error, Some(&script.source));
+        let explain = |error| connection.endpoint.explain(error, Some(script));
         if connection.int_reply(renewed.map_err(explain))? != 1 {
             let text = format!(
                 "a lock disappeared from {} before the replicas confirmed it",

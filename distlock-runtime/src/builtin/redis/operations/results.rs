@@ -65,10 +65,20 @@ impl Connection {
         replacement: Replacement<'_>,
     ) -> Result<Option<String>> {
         let command = |eval| scripts::replace(eval, lock, replacement, self.identity());
-        match self.call(&REPLACE, &command, lock.timeout).await? {
+        let reply = self.call(&REPLACE, &command, lock.timeout).await?;
+        self.replaced(&reply, replacement)
+    }
+
+    /// Converts the reply of `REPLACE` to the result that was stored before the script ran.
+    pub(super) fn replaced(
+        &self,
+        reply: &Value,
+        replacement: Replacement<'_>,
+    ) -> Result<Option<String>> {
+        match reply {
             Value::Int(1) => Ok(replacement.done()),
             Value::Int(0) => Err(key_is_busy()),
-            found => self.optional_text(&found),
+            found => self.optional_text(found),
         }
     }
 

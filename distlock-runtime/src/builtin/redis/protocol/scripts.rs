@@ -119,6 +119,13 @@ pub(crate) static KEEP: Script = Script {
     has_result: |_| true,
     arguments: |command, _, _| command,
 };
+/// Checks that the lock of an attempt hasn't been lost in a failover.
+pub(crate) static MAY_START: Script = Script {
+    source: Source::new(include_str!("scripts/may_start.lua")),
+    helpers: &[],
+    has_result: |_| true,
+    arguments: |command, _, _| command,
+};
 /// Repeats a transfer, so that replicas have a write to acknowledge. To transfer the lock for the
 /// first time, append the old token.
 pub(crate) static TRANSFER: Script = Script {
@@ -148,6 +155,7 @@ pub(crate) static REPLACE: Source = Source::new(include_str!("scripts/replace.lu
 pub(crate) static FORGET: Source = Source::new(include_str!("scripts/forget.lua"));
 pub(crate) static ON_RESULT: Source = Source::new(include_str!("scripts/on_result.lua"));
 pub(crate) static RAISE: Source = Source::new(include_str!("scripts/raise.lua"));
+pub(crate) static SHARE_RIGHTS: Source = Source::new(include_str!("scripts/share_rights.lua"));
 
 /// Returns the script that renews a lock of this mode.
 pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {

@@ -10,6 +10,7 @@ mod confirmed;
 mod operator;
 
 use std::fmt;
+use std::iter::zip;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +24,6 @@ use self::release::released;
 use crate::FencingToken;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
-use crate::builtin::Result;
 use crate::builtin::redis::operations::acquire::AcquireKind;
 use crate::builtin::redis::operations::eval::too_few;
 use crate::builtin::redis::operations::replicas::Replicas;
@@ -37,6 +37,7 @@ use crate::builtin::redis::transport::pool::Pool;
 use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::builtin::wait::waiters::AcquireReply;
 use crate::builtin::wait::wakeups::Wakeups;
+use crate::builtin::{Result, ServerCheck};
 use crate::store::{
     Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, Replacement, StoreError,
 };
@@ -49,6 +50,8 @@ pub(crate) struct Server {
     is_checked: Arc<AtomicBool>,
     /// Whether we have checked our user's permission to publish.
     tried_to_publish: Arc<AtomicBool>,
+    /// The connections for `WAIT`, which are opened when they are first needed.
+    second: Arc<Pool>,
     /// Set if replicas must confirm a lock.
     replicas: Option<Arc<Replicas>>,
     /// Whether to send `ASKING` before each command.
@@ -162,18 +165,18 @@ impl Servers for Server {
 impl Server {
     pub(crate) fn new(target: Target, setup: &Arc<Setup>) -> Server {
         let connector = Connector::new(target, setup.clone());
+        let second = Pool::new(connector.without_checks());
         let count = setup.config.replica_acks;
         let replicas = (count > 0).then(|| {
-            Arc::new(Replicas {
-                count,
-                pool: Pool::new(connector.without_checks()),
-            })
+            let pool = second.clone();
+            Arc::new(Replicas { count, pool })
         });
 
         Server {
             pool: Pool::new(connector),
             is_checked: Arc::default(),
             tried_to_publish: Arc::default(),
+            second,
             replicas,
             asking: false,
         }
@@ -269,9 +272,9 @@ impl Server {
         }
     }
 
-    /// Renews each lock, normally without waiting for replicas. With `replica_acks`, waits only if
-    /// the request is for a single lock with a result to save, or if a network partition might have
-    /// isolated the primary.
+    /// Renews each lock, normally without waiting for replicas. With `replica_acks`, waits if the
+    /// request is for a single lock with a result to save. With `replica_acks` or a running attempt,
+    /// also waits if a network partition might have isolated the primary.
     pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Result<Renewed>> {
         if let ([lock], Some(replicas)) = (locks, &self.replicas)
             && lock.save.is_some()
@@ -301,15 +304,20 @@ impl Server {
         // Check whether a partition has cut off the primary. A renewal that saves a result skips
         // this check, because it waits for the replicas separately, with the full timeout.
         let is_saving = matches!(locks, [lock] if lock.save.is_some());
-        let is_extended = |reply: &Result<i64>| matches!(reply, Ok(it) if RenewReply::parse(*it) == RenewReply::Extended);
-        if let Some(replicas) = &self.replicas
-            && !is_saving
-            && replies.iter().any(is_extended)
-            && let Err(error) =
-                boxed(replicas.check_isolation(&connection, timeout_of(locks))).await
+        let checks_attempts = !connection.skips(ServerCheck::Replication);
+        let is_at_risk = |lock: &Lock<'_>, reply: &Result<i64>| {
+            let is_checked = self.replicas.is_some() || checks_attempts && lock.has_attempt;
+            is_checked && matches!(reply, Ok(it) if RenewReply::parse(*it) == RenewReply::Extended)
+        };
+
+        if !is_saving
+            && zip(locks, &replies).any(|(lock, reply)| is_at_risk(lock, reply))
+            && let Err(error) = boxed(connection.check_isolation(timeout_of(locks))).await
         {
-            for reply in replies.iter_mut().filter(|reply| is_extended(reply)) {
-                *reply = Err(error.clone());
+            for (lock, reply) in zip(locks, &mut replies) {
+                if is_at_risk(lock, reply) {
+                    *reply = Err(error.clone());
+                }
             }
         }
         replies
@@ -372,6 +380,10 @@ impl Server {
         replacement: Replacement<'_>,
     ) -> Result<Option<String>> {
         let connection = self.connection_within(lock.timeout).await?;
+        if lock.starts_attempt {
+            return boxed(connection.start_attempt(&self.second, lock, replacement)).await;
+        }
+
         let must_confirm = !lock.is_of_holder && replacement.new_result().is_some();
         let replicas = match &self.replicas {
             Some(replicas) if must_confirm => replicas,

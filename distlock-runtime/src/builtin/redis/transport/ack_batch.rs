@@ -2,32 +2,34 @@
 //!
 //! A server handles a connection's `WAIT`s one at a time, and each needs a round trip to the
 //! replicas. If every caller sent its own, many would time out. `operations/replicas.rs` describes
-//! the steps.
+//! the steps for locks, and `operations/confirmation.rs` those for marks.
 
 use std::sync::Arc;
 
+use redis::Value;
 use tokio::sync::oneshot;
 
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::command::Command;
-use crate::builtin::redis::protocol::scripts::Script;
+use crate::builtin::redis::protocol::scripts::Source;
 
-/// The callers whose locks are to be confirmed over one connection. The list exists for as long as its
+/// The callers whose writes are to be confirmed over one connection. The list exists for as long as its
 /// [`AckSender`] does.
 #[derive(Default)]
 pub(crate) struct AckBatch(Arc<Mutex<Option<Vec<AckWaiter>>>>);
 
-/// The script that renews a lock, and the command that runs it.
-pub(crate) type Renewal = (&'static Script, Command);
+/// A script, and the command that runs it.
+pub(crate) type ScriptCall = (&'static Source, Command);
 
-/// One member of the batch: a caller that waits for the replicas to confirm its locks.
+/// One member of the batch: a caller that waits for the replicas to confirm its writes.
 pub(crate) struct AckWaiter {
-    pub(crate) renewals: Vec<Renewal>,
+    pub(crate) scripts: Vec<ScriptCall>,
     /// When the caller stops waiting.
     pub(crate) deadline: Time,
-    pub(crate) reply: oneshot::Sender<Result<()>>,
+    /// Receives the reply to the first script, once that reply can be relied on.
+    pub(crate) reply: oneshot::Sender<Result<Value>>,
 }
 
 /// The duty to send a connection's batches. If it is dropped early, the waiting members fail, and the
@@ -78,7 +80,7 @@ impl Drop for AckSender {
 }
 
 impl AckWaiter {
-    pub(crate) fn complete(self, result: Result<()>) {
+    pub(crate) fn complete(self, result: Result<Value>) {
         // The caller may have been cancelled while its batch was in flight.
         let _ = self.reply.send(result);
     }

@@ -30,6 +30,8 @@ pub(crate) struct Setup {
     /// This is set in a cluster, after a `CROSSSLOT` error, and after connecting to a server that
     /// may be a proxy. It is never cleared.
     pub(crate) may_be_sharded: AtomicBool,
+    /// Whether our user has shown that it may run the commands for shared locks.
+    pub(crate) may_share: AtomicBool,
     pub(crate) identity: Identity,
     pub(crate) names: Names,
     /// The warnings that checks have logged already, about any server.

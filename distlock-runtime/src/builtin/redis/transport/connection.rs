@@ -19,8 +19,10 @@ use super::client::Setup;
 use super::link::Link;
 use super::sentinel::Primary;
 use super::socket::{self, Outgoing, Socket};
+use super::survey::Survey;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::builtin::downloads::Downloads;
 use crate::builtin::net::reconnect::Usable;
@@ -44,6 +46,11 @@ pub(crate) struct Endpoint {
     pub(crate) address: String,
     /// Set if sentinels have named the server as the primary.
     pub(crate) primary: Option<Primary>,
+    /// Whether the server is on loopback or a Unix socket.
+    pub(crate) is_local: bool,
+    /// Whether the server was a replica when `INFO` last reported its role. Without RESP3, a new
+    /// connection has no other way to know.
+    pub(crate) was_replica: AtomicBool,
     pub(crate) setup: Arc<Setup>,
 }
 
@@ -70,6 +77,11 @@ pub(crate) struct Connection {
     asking: bool,
     /// The callers that wait for replicas over this connection.
     pub(crate) acks: AckBatch,
+    /// This connection's callers that wait for their marks to be confirmed.
+    pub(crate) attempts: AckBatch,
+    /// The connections over which those confirmations ask the sentinels.
+    pub(crate) sentinels: Mutex<Vec<Option<Link>>>,
+    pub(crate) survey: Survey,
     /// Limits how many bytes of large saved results are being read at the same time.
     pub(crate) downloads: Downloads,
 }
@@ -84,6 +96,12 @@ impl Connection {
         if !link.capabilities.is_standalone {
             endpoint.setup.assume_shards();
         }
+
+        let survey = Survey::default();
+        let is_replica =
+            link.capabilities.is_replica || endpoint.was_replica.load(Ordering::Relaxed);
+        survey.is_replica.store(is_replica, Ordering::Relaxed);
+
         Connection {
             link,
             refuses_native: false.into(),
@@ -96,6 +114,9 @@ impl Connection {
             endpoint,
             asking: false,
             acks: AckBatch::default(),
+            attempts: AckBatch::default(),
+            sentinels: Mutex::default(),
+            survey,
             downloads: Downloads::default(),
         }
     }
@@ -112,6 +133,10 @@ impl Connection {
                 self.tolerance.handshake,
             )
         }
+    }
+
+    pub(crate) fn is_asking(&self) -> bool {
+        self.asking
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -242,13 +267,19 @@ impl Connection {
                 silence.is_too_long(self.tolerance, timeout)
             }
             Some(error) if spoils_connection(error) => true,
-            // The server is a replica, but a new connection may reach the new primary. The minimum
-            // age prevents a tight reconnect loop while there is no new primary yet.
-            Some(error) if is_demoted(error) => self.opened.age() >= MIN_DEMOTED_AGE,
+            Some(error) if is_demoted(error) => return self.retire_as_demoted(),
             _ => false,
         };
 
         if broken {
+            self.link.broken.store(true, Ordering::Release);
+        }
+    }
+
+    /// Records that the server is a replica. A new connection may reach the new primary. The minimum
+    /// age prevents a tight reconnect loop while there is no new primary yet.
+    pub(crate) fn retire_as_demoted(&self) {
+        if self.opened.age() >= MIN_DEMOTED_AGE {
             self.link.broken.store(true, Ordering::Release);
         }
     }

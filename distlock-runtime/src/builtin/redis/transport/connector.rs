@@ -20,6 +20,7 @@ use super::trial;
 use super::trial::open;
 use crate::base::erased::boxed;
 use crate::base::task::{self, TaskSet};
+use crate::builtin::hazard::is_loopback;
 use crate::builtin::net::dial::{handshake, may_be_several_servers, resolve};
 use crate::builtin::net::names::NameWatch;
 use crate::builtin::net::tls::Trust;
@@ -50,9 +51,9 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(target: Target, setup: Arc<Setup>) -> Connector {
-        let address = match &target {
-            Target::Server(info) => describe(info),
-            Target::Service(service) => service.describe(),
+        let (address, is_local) = match &target {
+            Target::Server(info) => (describe(info), is_local(info)),
+            Target::Service(service) => (service.describe(), false),
         };
 
         Connector {
@@ -60,6 +61,8 @@ impl Connector {
             endpoint: Arc::new(Endpoint {
                 address,
                 primary: None,
+                is_local,
+                was_replica: false.into(),
                 setup,
             }),
             has_checks: true,
@@ -255,6 +258,8 @@ impl Connector {
     fn endpoint_of(&self, primary: Primary) -> Arc<Endpoint> {
         Arc::new(Endpoint {
             address: primary.describe(),
+            is_local: is_local(&primary.info()),
+            was_replica: false.into(),
             primary: Some(primary),
             setup: self.endpoint.setup.clone(),
         })
@@ -307,6 +312,14 @@ fn describe(info: &ConnectionInfo) -> String {
         info.addr(),
         if is_tls(info) { " (TLS)" } else { "" }
     )
+}
+
+/// Returns whether a server is on loopback or a Unix socket.
+fn is_local(info: &ConnectionInfo) -> bool {
+    match info.addr() {
+        ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } => is_loopback(host),
+        _ => true,
+    }
 }
 
 /// Waits until the sentinels name another server as the primary.

@@ -11,11 +11,13 @@
 //!
 //! Every new connection starts with a search. Between searches, `watch.rs` polls the sentinels, and
 //! `isolation.rs` detects when the primary may have been replaced on the other side of a partition.
+//! `consent.rs` asks the sentinels before an at-most-once function starts without all replicas.
 
 mod query;
 mod election;
 mod watch;
 mod isolation;
+mod consent;
 mod diagnose;
 
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use redis::ConnectionInfo;
 use tokio::sync::watch as latest;
 use tokio::time::{Instant, timeout_at};
 
+use self::consent::LastReport;
 use self::election::{Predecessor, PrimaryElection, Vote};
 use super::client::Setup;
 use super::link::Link;
@@ -49,6 +52,8 @@ pub(crate) struct Service {
     pub(super) sentinels: Vec<ConnectionInfo>,
     /// The addresses of the sentinels, for messages.
     names: Vec<String>,
+    /// The last answer of each sentinel.
+    reports: Vec<LastReport>,
     /// The settings of connections to the primary. The address is ignored.
     primary: ConnectionInfo,
     setup: Arc<Setup>,
@@ -105,6 +110,7 @@ impl Service {
 
         Service {
             name,
+            reports: sentinels.iter().map(|_| LastReport::default()).collect(),
             sentinels,
             names,
             primary,
@@ -137,7 +143,7 @@ impl Service {
         for (index, sentinel) in self.sentinels.iter().enumerate() {
             queries.push(boxed(handshake(
                 time,
-                boxed(async move { Event::Sentinel(index, self.vote_of(sentinel).await) }),
+                boxed(async move { Event::Sentinel(index, self.vote_of(index, sentinel).await) }),
             )));
         }
 
@@ -189,10 +195,19 @@ impl Service {
     }
 
     /// Queries one sentinel over a new connection. An error is returned as `Vote::Failed`.
-    async fn vote_of(&self, sentinel: &ConnectionInfo) -> Vote {
+    async fn vote_of(&self, index: usize, sentinel: &ConnectionInfo) -> Vote {
         match query::sentinel(self, sentinel).await {
-            Ok((vote, _)) => vote,
+            Ok((report, _)) => {
+                self.note_report(index, &report);
+                report.vote
+            }
             Err(error) => Vote::Failed(query::failure_of_sentinel(error, sentinel)),
+        }
+    }
+
+    fn note_report(&self, sentinel: usize, report: &query::Report) {
+        if let Some(last) = self.reports.get(sentinel) {
+            last.update(report);
         }
     }
 

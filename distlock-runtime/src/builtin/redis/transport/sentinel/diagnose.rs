@@ -68,7 +68,8 @@ impl Service {
 
     /// Returns `None` if the sentinel is unusable, or doesn't monitor this service.
     async fn peers_of(&self, sentinel: &ConnectionInfo, time: Duration) -> Option<Peers> {
-        let Ok((Vote::For(..), link)) = query::sentinel(self, sentinel).await else {
+        let (report, link) = query::sentinel(self, sentinel).await.ok()?;
+        let Vote::For(..) = report.vote else {
             return None;
         };
 

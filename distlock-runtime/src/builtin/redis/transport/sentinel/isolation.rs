@@ -7,8 +7,9 @@
 //! not cause a lost lock. The drawback is that an isolated primary goes unnoticed if one of its
 //! replicas is cut off along with it.
 //!
-//! This module tracks the first symptom, and logs an error when it sees both. With `replica_acks`,
-//! renewals also check for the second symptom (see `operations/replicas.rs`).
+//! This module tracks the first symptom, and logs an error when it sees both. The renewals of
+//! at-most-once calls also check for the second symptom, and with `replica_acks`, all renewals do (see
+//! `operations/replicas.rs`).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -53,7 +54,7 @@ impl Primary {
 impl Service {
     /// Records that `votes` sentinels named the known primary, in a poll that began at `begin`.
     pub(super) fn count_backers(&self, votes: usize, begin: Time) {
-        if votes * 2 > self.sentinels.len() {
+        if self.is_majority(votes) {
             self.backed.fetch_max(begin.as_nanos(), Ordering::Relaxed);
         }
     }

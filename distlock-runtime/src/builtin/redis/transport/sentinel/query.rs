@@ -17,14 +17,23 @@ use crate::builtin::redis::transport::trial::{self, open};
 use crate::builtin::{Credentials, Result};
 use crate::store::StoreError;
 
-/// Connects to a sentinel, and returns its vote and the connection. The caller applies the timeout.
+/// A sentinel's view of the service.
+pub(super) struct Report {
+    pub(super) vote: Vote,
+    /// The number of replicas that the sentinel knows of.
+    pub(super) replicas: u64,
+    /// Whether the sentinel suspects the primary that it votes for, or has begun to replace it.
+    pub(super) is_in_question: bool,
+}
+
+/// Connects to a sentinel, and returns its report and the connection. The caller applies the timeout.
 pub(super) async fn sentinel(
     service: &Service,
     sentinel: &ConnectionInfo,
-) -> Result<(Vote, Link), RedisError> {
+) -> Result<(Report, Link), RedisError> {
     let greet = |stream, peer| async move {
         let link = establish(stream, peer, sentinel).await?;
-        Ok((vote(&link, &service.name).await?, link))
+        Ok((report(&link, &service.name).await?, link))
     };
 
     let trial = trial::of_sentinel(sentinel, &service.setup, &service.name);
@@ -34,7 +43,7 @@ pub(super) async fn sentinel(
 /// Queries the primary's address and epoch in one pipeline, so that both belong to the same
 /// failover. The address needs its own query, because the address in `SENTINEL MASTER` is stale
 /// during a failover.
-pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisError> {
+pub(super) async fn report(sentinel: &Link, service: &str) -> Result<Report, RedisError> {
     let queries = ["GET-MASTER-ADDR-BY-NAME", "MASTER"]
         .map(|name| Command::new("SENTINEL").arg(name).arg(service));
     let mut replies = sentinel
@@ -46,14 +55,37 @@ pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisEr
 
     let address = next()?;
     if address == Value::Nil {
-        return Ok(Vote::Unknown);
+        return Ok(Report {
+            vote: Vote::Unknown,
+            replicas: 0,
+            is_in_question: false,
+        });
     }
 
     let address = address_in(&address).ok_or((
         ErrorKind::UnexpectedReturnType,
         "the server's reply is not a valid Sentinel reply",
     ))?;
-    Ok(Vote::For(address, number_in(&next()?, "config-epoch")))
+    let state = next()?;
+
+    Ok(Report {
+        replicas: number_in(&state, "num-slaves"),
+        is_in_question: is_in_question(&address, &state),
+        vote: Vote::For(address, number_in(&state, "config-epoch")),
+    })
+}
+
+/// Returns whether the reply to `SENTINEL MASTER` casts doubt on `primary`.
+fn is_in_question(primary: &Host, state: &Value) -> bool {
+    // Until the other replicas follow a promoted one, the reply still describes its predecessor.
+    let is_of_predecessor = text_in(state, "failover-state")
+        .is_some_and(|it| it == "reconf_slaves")
+        && (text_in(state, "ip").is_some_and(|name| name != primary.name)
+            || number_in(state, "port") != u64::from(primary.port));
+
+    let flags = text_in(state, "flags").unwrap_or_default();
+    let is_alarming = |flag| ["failover_in_progress", "s_down", "o_down"].contains(&flag);
+    !is_of_predecessor && flags.split(',').any(is_alarming)
 }
 
 /// Converts a sentinel's error. Sentinels have separate credentials, so the message for `NOAUTH`
@@ -117,11 +149,16 @@ fn address_in(reply: &Value) -> Option<Host> {
 /// Returns a numeric field of the reply to `SENTINEL MASTER`. Returns 0 if it is missing, as
 /// with a proxy that imitates a sentinel.
 pub(super) fn number_in(reply: &Value, field: &str) -> u64 {
-    let mut pairs = elements(reply)
-        .chunks_exact(2)
-        .filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
-    pairs
-        .find(|(name, _)| name == field)
-        .and_then(|(_, number)| number.parse().ok())
-        .unwrap_or(0)
+    let number = text_in(reply, field).and_then(|number| number.parse().ok());
+    number.unwrap_or(0)
+}
+
+fn text_in(reply: &Value, field: &str) -> Option<String> {
+    let mut pairs = elements(reply).chunks_exact(2);
+    let pair = pairs.find(|pair| {
+        pair.first()
+            .and_then(text)
+            .is_some_and(|name| name == field)
+    })?;
+    text(pair.last()?)
 }

@@ -16,7 +16,7 @@ use futures_util::future::join;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::election::Vote;
-use super::query;
+use super::query::{self, Report};
 use super::{KnownPrimary, Link, Primary, Service};
 use crate::base::clock::Time;
 use crate::base::erased::{boxed, join_all};
@@ -128,28 +128,9 @@ impl Service {
         let backers = &AtomicUsize::new(0);
 
         let mut queries = Vec::new();
-        for (index, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
+        for (index, connection) in connections.iter_mut().enumerate() {
             queries.push(boxed(async move {
-                let is_usable = |link: &Link| !link.broken.load(Ordering::Acquire);
-                let (vote, link) = match connection.take().filter(is_usable) {
-                    Some(link) => (
-                        timeout(PERIOD, boxed(query::vote(&link, &self.name)))
-                            .await
-                            .ok()?
-                            .ok()?,
-                        link,
-                    ),
-                    None => timeout(PERIOD, boxed(query::sentinel(self, sentinel)))
-                        .await
-                        .ok()?
-                        .ok()?,
-                };
-
-                // Put the connection back only after a success. A failure above drops it, so that
-                // the next poll reconnects.
-                *connection = Some(link);
-
-                let Vote::For(address, epoch) = vote else {
+                let Vote::For(address, epoch) = self.ask(index, connection).await?.vote else {
                     return None;
                 };
 
@@ -162,5 +143,25 @@ impl Service {
         }
 
         join_all(queries).await.into_iter().flatten().collect()
+    }
+
+    /// Queries the sentinel at `index`, over `connection` if that is usable. Returns `None` if the
+    /// sentinel fails, or is silent for one [`PERIOD`].
+    pub(super) async fn ask(&self, index: usize, connection: &mut Option<Link>) -> Option<Report> {
+        let sentinel = self.sentinels.get(index)?;
+        let is_usable = |link: &Link| !link.broken.load(Ordering::Acquire);
+        let asking = async {
+            match connection.take().filter(is_usable) {
+                Some(link) => Ok((query::report(&link, &self.name).await?, link)),
+                None => query::sentinel(self, sentinel).await,
+            }
+        };
+        let (report, link) = timeout(PERIOD, boxed(asking)).await.ok()?.ok()?;
+
+        // Put the connection back only after a success. A failure above drops it, so that the next
+        // query reconnects.
+        *connection = Some(link);
+        self.note_report(index, &report);
+        Some(report)
     }
 }
