@@ -94,8 +94,13 @@ async fn the_documented_guarantees_hold_under_each_network_fault(
             setup,
             Setup::Sentinel | Setup::Cluster | Setup::PostgresUnchecked | Setup::MariadbUnchecked
         );
-    if !is_split {
+
+    // An isolated Redis primary starts no payment, because its replica can't confirm the mark.
+    if !is_split || matches!(setup, Setup::Sentinel | Setup::Cluster) {
         assert_eq!(history.double_charges(begin + PROMOTION_DELAY), 0);
+    }
+
+    if !is_split {
         let longest = history.overlaps(begin).into_iter().max();
         assert!(longest < Some(TTL / 3 + Duration::from_secs(1)));
     } else if setup != Setup::MariadbUnchecked {

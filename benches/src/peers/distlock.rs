@@ -62,7 +62,7 @@ pub(crate) const MODES: &[Contender] = &[
     ),
     Contender::new(
         "distlock, `#[once] pay(id, cents)`",
-        &[AtMostOnce, Postgres],
+        &[AtMostOnce, Replicated, Postgres],
         |urls| run(urls, |id| pay(id, 1_999)),
     ),
     Contender::new("distlock, `replica_acks`", &[Replicated], |urls| {

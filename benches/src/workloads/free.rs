@@ -149,8 +149,8 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
         ),
         Replicated => (
             "A free lock, confirmed by a replica",
-            "The same as the first, but Redis has a replica on the same machine. distlock waits for it to confirm each lock, and the \
-             hand-written code doesn't.",
+            "The same as the first, but Redis has a replica on the same machine. distlock waits for it to confirm each lock, or the \
+             mark of `#[once]`, and the hand-written code doesn't.",
         ),
         Redlock => (
             "Five servers",

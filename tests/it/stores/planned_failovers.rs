@@ -1,6 +1,7 @@
 //! Tests the manual's procedure for a planned failover of each store. Each test makes `#[once]`
 //! calls throughout the failover, and checks that no work is repeated or left in doubt.
 
+mod abrupt;
 mod orders;
 
 use harness::cluster::Cluster;

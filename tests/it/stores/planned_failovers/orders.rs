@@ -46,7 +46,7 @@ async fn charge(locks: &LockManager, ledger: &Ledger, id: u64) -> Result<u64, Lo
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Harm {
     pub(super) repeats: usize,
-    in_doubt: usize,
+    pub(super) in_doubt: usize,
 }
 
 impl Orders {
@@ -67,7 +67,7 @@ impl Orders {
             orders.workers.spawn(worker);
         }
 
-        orders.until_more_succeed().await;
+        orders.until_succeeded(CALLS).await;
         orders
     }
 
@@ -75,7 +75,7 @@ impl Orders {
     /// charged order from a new lock manager, and counts the orders that were charged twice or left
     /// in doubt.
     pub(super) async fn count_harm(self) -> Harm {
-        self.until_more_succeed().await;
+        self.until_succeeded(CALLS).await;
         self.ledger.is_closed.store(true, SeqCst);
         self.workers.join_all().await;
 
@@ -96,9 +96,10 @@ impl Orders {
         Harm { repeats, in_doubt }
     }
 
-    async fn until_more_succeed(&self) {
+    /// Waits until `count` more calls have succeeded.
+    pub(super) async fn until_succeeded(&self, count: u64) {
         let succeeded = || self.ledger.succeeded.load(SeqCst);
-        let goal = succeeded() + CALLS;
+        let goal = succeeded() + count;
         within(2 * LONG, "calls to succeed", async || succeeded() >= goal).await;
     }
 }

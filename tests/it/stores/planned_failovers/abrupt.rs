@@ -1,0 +1,86 @@
+//! Tests that no order is charged twice when a Redis primary is replaced without any preparation.
+
+use std::time::{Duration, Instant};
+
+use harness::cluster::Cluster;
+use harness::sentinel::{Fall, Guarded};
+use rstest::rstest;
+
+use super::orders::{Harm, Orders};
+use super::run;
+
+/// How many failovers each test makes, each on new servers.
+const FAILOVERS: usize = 20;
+
+/// How many of them run concurrently.
+const CONCURRENT: usize = 2;
+
+/// Runs `failover` repeatedly, prints the total harm, and asserts that no order was repeated.
+async fn assert_no_repeats<F: Future<Output = Harm>>(failover: impl Fn() -> F) {
+    let (mut repeats, mut in_doubt) = (0, 0);
+    for _ in 0..FAILOVERS / CONCURRENT {
+        for harm in futures_util::future::join_all((0..CONCURRENT).map(|_| failover())).await {
+            repeats += harm.repeats;
+            in_doubt += harm.in_doubt;
+        }
+    }
+
+    println!("in {FAILOVERS} failovers: {repeats} charged twice, {in_doubt} in doubt");
+    assert_eq!(repeats, 0);
+}
+
+#[rstest]
+#[case::forced(Fall::Commanded)]
+#[case::killed(Fall::Killed)]
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test(flavor = "multi_thread")]
+async fn sentinel_repeats_no_order(#[case] fall: Fall) {
+    assert_no_repeats(async || {
+        let guarded = Guarded::start(1).await;
+        let orders = Orders::start(&guarded.url()).await;
+
+        guarded.names(guarded.fall(fall).await).await;
+        orders.count_harm().await
+    })
+    .await;
+}
+
+#[rstest]
+#[case::forced(Some("CLUSTER FAILOVER FORCE"))]
+#[case::killed(None)]
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_repeats_no_order(#[case] command: Option<&str>) {
+    assert_no_repeats(async || {
+        let cluster = Cluster::start(3, 1).await;
+        cluster.replicated(0).await;
+        let orders = Orders::start(&cluster.url()).await;
+
+        cluster.be_impatient().await;
+        match command {
+            Some(command) => run(&cluster.nodes[3], command).await,
+            None => cluster.nodes[0].kill(),
+        }
+        cluster.successor(0).await;
+        orders.count_harm().await
+    })
+    .await;
+}
+
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_replica_only_pauses_the_orders() {
+    let guarded = Guarded::start(1).await;
+    let orders = Orders::start(&guarded.url()).await;
+
+    guarded.servers[1].kill();
+    let (mut pause, mut last) = (Duration::ZERO, Instant::now());
+    for _ in 0..100 {
+        orders.until_succeeded(1).await;
+        pause = pause.max(last.elapsed());
+        last = Instant::now();
+    }
+
+    println!("the longest pause between two orders was {pause:?}");
+    assert_eq!(orders.count_harm().await, Harm::default());
+}
