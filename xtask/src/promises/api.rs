@@ -56,8 +56,9 @@ mod tests {
     use super::accept_announced;
     use crate::promises::changelog::tests::announcing;
 
+    /// Three sections of a report from `cargo-semver-checks` 0.44.
     const REPORT: &str = include_str!("report.txt");
-    const ALL: &str = "`LockManager::from_env`, `Store::capabilities`, `Store::revoke`";
+    const ALL: &str = "`LockManager::from_env`, `Refusal::kind`, `backend`";
 
     #[test]
     fn announced_breaks_are_accepted() {
@@ -66,7 +67,7 @@ mod tests {
 
     #[test]
     fn each_unannounced_break_is_rejected() {
-        for name in ["from_env", "capabilities", "revoke"] {
+        for name in ["from_env", "kind", "backend"] {
             // Announce a folder from the report's paths instead.
             let others = announcing(&(ALL.replace(name, "other") + ", `src`"));
             let error = accept_announced(REPORT, &others).unwrap_err();
