@@ -1,5 +1,6 @@
 //! Tests which PostgreSQL URLs are accepted, and which errors are returned for the rejected ones.
 
+use std::path::Path;
 use std::process::Command;
 
 use distlock::{LockError, ServerCheck};
@@ -124,17 +125,19 @@ async fn a_stricter_default_isolation_level_works_except_behind_a_pooler() {
     assert!(error.contains("read committed"), "{error}");
 }
 
+fn run_openssl(folder: &Path, arguments: &str) {
+    let done = Command::new("openssl")
+        .args(arguments.split(' '))
+        .current_dir(folder)
+        .output()
+        .unwrap();
+    assert!(done.status.success(), "{done:?}");
+}
+
 #[tokio::test]
 async fn certificate_verification_follows_sslmode() {
     let files = tempfile::tempdir().unwrap();
-    let openssl = |arguments: &str| {
-        let done = Command::new("openssl")
-            .args(arguments.split(' '))
-            .current_dir(files.path())
-            .output()
-            .unwrap();
-        assert!(done.status.success(), "{done:?}");
-    };
+    let openssl = |arguments: &str| run_openssl(files.path(), arguments);
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2";
     openssl(&format!(
         "req -x509 {key} -subj /CN=authority -keyout ca.key -out ca.pem"
