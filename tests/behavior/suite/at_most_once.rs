@@ -233,6 +233,7 @@ async fn an_error_marked_as_definite_does_not_leave_the_key_in_doubt(cx: &Contex
 /// reply arrives.
 async fn key_is_not_in_doubt_if_the_function_never_started(cx: &Context) {
     let (locks, spy) = cx.spied().await;
+    warm_up(&locks, "first").await;
     // Depending on the store, the in-progress marker is written either when the lock is acquired or
     // by the next request.
     let method = if is_piggybacked(cx).await {
@@ -389,18 +390,30 @@ async fn a_successful_call_leaves_no_in_progress_marker_behind(cx: &Context) {
     assert_no_mark("after `recover`").await;
 }
 
+/// Makes a lock manager's first at-most-once call, which may have to check the server before it
+/// writes its in-progress marker.
+async fn warm_up(locks: &LockManager, key: &str) {
+    charge(locks.lock(key), returns(0)).await.unwrap();
+}
+
 /// Returns whether the store writes the in-progress marker in the same request that acquires the
 /// lock.
 async fn is_piggybacked(cx: &Context) -> bool {
     let (locks, spy) = cx.spied().await;
+    warm_up(&locks, "first probe").await;
+    let before = spy.requests().len();
+
     let call = Call::of(|work| charge(locks.lock("probe"), work)).await;
     let requests = spy.requests();
     call.finish().await.unwrap();
-    requests == ["acquire"]
+    requests[before..] == ["acquire"]
 }
 
 async fn a_successful_call_takes_two_to_four_requests(cx: &Context) {
     let (locks, spy) = cx.spied().await;
+    warm_up(&locks, "first").await;
+    let before = spy.requests().len();
+
     let call = Call::of(|work| charge(locks.lock("k").fencing_token(true), work)).await;
     call.finish().await.unwrap();
     let url = cx
@@ -412,7 +425,7 @@ async fn a_successful_call_takes_two_to_four_requests(cx: &Context) {
         "file" => &["acquire", "replace_result", "release"],
         _ => &["acquire", "replace_result", "release", "replace_result"],
     };
-    assert_eq!(spy.requests(), expected);
+    assert_eq!(spy.requests()[before..], *expected);
 }
 
 /// A dropped call sends three requests. It checks for a saved result, updates its in-progress
