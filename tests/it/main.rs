@@ -29,5 +29,7 @@ mod stores;
 // Don't rename this module, because the saved results in the fixtures contain its path.
 #[cfg(feature = "redis")]
 mod format1;
+#[cfg(feature = "redis")]
+mod releases;
 
 mod project;

@@ -10,7 +10,9 @@ use crate::programs::{ALL_FEATURES, DEFAULT_FEATURES};
 use crate::run::Run;
 use crate::suites::Suite::{Gate, Long};
 use crate::tiers::{self, Behavior};
-use crate::{lints, long, newest, oldest, plant, promises, robustness, skips, versions, windows};
+use crate::{
+    lints, long, newest, oldest, plant, promises, releases, robustness, skips, versions, windows,
+};
 
 type Part = fn(&Run);
 
@@ -26,6 +28,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("editor", |run| with_tool(run, "editor")),
     ("oldest", oldest::test),
     ("newest", newest::test),
+    ("release", releases::share_with_the_last),
     ("mysql", mysql),
     ("versions", versions::test),
     ("windows", windows::test),

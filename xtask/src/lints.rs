@@ -16,6 +16,7 @@ const WORKSPACES: &[&str] = &[
     "tests/applications/self_signed/Cargo.toml",
     "tests/clients/more/Cargo.toml",
     "tests/interleavings/Cargo.toml",
+    "tests/writer/Cargo.toml",
 ];
 
 /// The Clippy command. We pass `--cfg fuzzing` so that Clippy also checks the fuzzing entry points

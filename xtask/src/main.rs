@@ -15,6 +15,7 @@ mod oldest;
 mod newest;
 mod versions;
 mod plant;
+mod releases;
 mod windows;
 
 mod book;
@@ -57,6 +58,8 @@ Usage: cargo xtask <command>
   full      all of these, the whole behaviour suite on every topology, and all slow checks
   full <part>..
             some parts of that, such as drill, load or mysql. xtask/README.md lists them
+  freeze <commit>
+            has a build of this release write to every store, and saves the dumps in tests/fixtures/releases
   plant [<text>]
             plants faults in a copy of the code, and requires a named test to fail for each; with a text, only faults that contain it
   robustness
@@ -131,6 +134,7 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
             }
         }
         ["new-seeds"] => full::new_seeds(run),
+        ["freeze", commit] => releases::freeze(run, commit),
         ["plant"] => plant::all(run, ""),
         ["plant", text] => plant::all(run, text),
         ["needs"] => needs::install(&[STORES, &["alerts", "partitions"]].concat())?,

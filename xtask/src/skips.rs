@@ -80,6 +80,11 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         tier: "full failovers",
     },
     Exception {
+        path: "tests/it/main.rs releases::live::",
+        reason: "it needs a build of the last release",
+        tier: "full release",
+    },
+    Exception {
         path: "tests/macro_parity/main.rs coverage::llvm_cov",
         reason: "it needs LLVM's tools",
         tier: "full coverage",

@@ -32,13 +32,18 @@ This was the quick tier, and its whole output is in target/logs. It left out:
 
 /// The tests that need servers from conda-forge. Each entry is a store, a test module in the `it`
 /// program, and the names of the servers.
-const OF_CONDA: [[&str; 3]; 3] = [
+const OF_CONDA: [[&str; 3]; 4] = [
     ["redis", "stores::redis::native::", "Valkey 9 and Redis 8"],
     ["redis", "stores::redis::redis_6::", "Redis 6.2"],
     [
         "kubernetes",
         "stores::coordination::kubernetes::",
         "Kubernetes",
+    ],
+    [
+        "kubernetes",
+        "releases::frozen::kubernetes::",
+        "Kubernetes with old data",
     ],
 ];
 
@@ -164,7 +169,7 @@ pub(crate) fn store(run: &Run, store: &str) {
         "redis" => ("redis,tls,new-servers", &[""], REDIS_TOPOLOGIES),
         "postgres" => (store, &[store, "http::sqlx::"], &[store]),
         "mysql" => (store, &[store], &[store]),
-        _ => (store, &["coordination::"], &[store]),
+        _ => (store, &["coordination::", "releases::"], &[store]),
     };
 
     if !needs::provide(run, &[store]) {

@@ -267,11 +267,11 @@ impl Deref for Etcd {
     }
 }
 
-fn encode(bytes: impl AsRef<[u8]>) -> String {
+pub fn encode(bytes: impl AsRef<[u8]>) -> String {
     BASE64_STANDARD.encode(bytes)
 }
 
-fn decode(text: &Value) -> Vec<u8> {
+pub fn decode(text: &Value) -> Vec<u8> {
     BASE64_STANDARD
         .decode(text.as_str().unwrap_or_default())
         .unwrap()

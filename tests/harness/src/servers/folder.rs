@@ -147,7 +147,8 @@ pub fn aged(record: &str, time: Duration) -> String {
     record.split_inclusive([' ', '\n']).map(shift).collect()
 }
 
-fn crc32c(text: &str) -> u32 {
+/// Returns the checksum that the file store uses.
+pub fn crc32c(text: &str) -> u32 {
     let step = |crc: u32, _| (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78);
     !text
         .bytes()

@@ -293,30 +293,6 @@ async fn format_1_at_most_once_markers_can_be_read() {
     assert_eq!(locks.scope(pay(3, 1200)).await.unwrap(), 1200);
 }
 
-/// Earlier versions of distlock rewrite a running call's at-most-once marker on each renewal, and
-/// set the marker's `ttl` to the length of the lease. A retry must wait for that `ttl` plus the
-/// settle time.
-#[tokio::test(start_paused = true)]
-async fn a_call_left_unfinished_by_an_earlier_version_can_be_rerun() {
-    const RUNNING: &str = r#"{"mark":1,"token":"6d0f8fad-d9cb-469f-a165-70867728950e","attempt":0,"owner":"web-1/3121","since":1798233849000,"ttl":5000,"keep":86400000,"format":2,"write":3,"state":"running"}"#;
-    follow_tokio_clock(UNIX_EPOCH);
-    let locks = LockManager::in_memory();
-    let lock = Lock::new("k%distlock.mark", "", SECOND);
-    locks
-        .store()
-        .replace_result(lock, None, RUNNING, DAY)
-        .await
-        .unwrap();
-    sleep(24 * SECOND).await;
-    pay(&locks, Ok(1)).await.unwrap_err();
-    assert_eq!(
-        locks.store().result(lock).await.unwrap().as_deref(),
-        Some(RUNNING)
-    );
-    sleep(SECOND).await;
-    assert_eq!(pay(&locks, Ok(1)).await.unwrap(), 1);
-}
-
 /// Other processes assume that an attempt has ended once its at-most-once marker is older than the
 /// marker's `ttl`. They compute the age as `keep` minus the marker's remaining lifetime.
 #[tokio::test(start_paused = true)]
