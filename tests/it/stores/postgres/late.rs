@@ -8,6 +8,7 @@ use distlock::{LockError, LockManager, postgres};
 use harness::eventually::{eventually, soon};
 use harness::postgres::Database;
 use harness::proxy::{Trip, Way};
+use rstest::rstest;
 
 use super::locks;
 use crate::calls::{Body, FOREVER, acquire_and_release, hold};
