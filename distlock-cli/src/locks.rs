@@ -148,6 +148,6 @@ pub(crate) fn migrated(Target { locks, output, .. }: &Target) -> Outcome {
         None => "the store is up to date\n".to_owned(),
     };
     output
-        .print(|| json!({ "schema": schema.as_deref() }), text)
+        .print(|| json!({ "schema": schema }), text)
         .map(|()| 0)
 }

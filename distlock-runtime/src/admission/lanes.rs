@@ -47,6 +47,7 @@ pub(crate) enum Lane {
     Save,
     /// The marks with which at-most-once functions start. They may have to wait for a slow replica,
     /// so other writes must not queue behind them.
+    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     Attempt,
     /// Releases that carry a large result, along with its size in bytes. This lane limits bytes
     /// instead of requests.

@@ -114,6 +114,7 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
         in_redlock: matches!(servers, Deployment::Redlock(_)),
         in_cluster,
         may_be_sharded: in_cluster.into(),
+        may_fail_over: in_cluster.into(),
         may_share: false.into(),
         ..setup(config)?
     });
@@ -186,6 +187,7 @@ fn setup(config: &StoreConfig) -> Result<Setup, LockError> {
         in_redlock: false,
         in_cluster: false,
         may_be_sharded: false.into(),
+        may_fail_over: false.into(),
         may_share: false.into(),
         identity: Identity::new(prefix, config.keys.unwrap_or_default()),
         names: Names::default(),

@@ -165,7 +165,8 @@ pub struct Shard {
     /// The maximum number of concurrent acquisitions to send to the shard. Additional acquisitions
     /// are queued within the process.
     pub max_in_flight: usize,
-    /// The replication stream that carries writes to the key, or `None` if a proxy hides it.
+    /// The replication stream that carries writes to the key, or `None` if a proxy hides it or
+    /// a failover could move us to another one between two requests.
     pub(crate) stream: Option<u64>,
     /// Whether the store uses keys as they are, so that other programs can acquire the same locks.
     pub(crate) has_bare_keys: bool,

@@ -39,6 +39,7 @@ async fn manager(store: impl Store) -> LockManager {
 }
 
 async fn must_not_run() -> Result<(), LockError> {
+    tokio::task::yield_now().await;
     panic!("the function ran")
 }
 

@@ -70,7 +70,7 @@ mod tests {
         for name in ["from_env", "kind", "backend"] {
             // Announce a folder from the report's paths instead.
             let others = announcing(&(ALL.replace(name, "other") + ", `src`"));
-            let error = accept_announced(REPORT, &others).unwrap_err();
+            let error = accept_announced(REPORT, &others).err().unwrap_or_default();
             assert!(
                 error.lines().count() == 2 && error.contains(name),
                 "{error}"

@@ -160,9 +160,9 @@ impl MarkSlot {
     /// be deleted instead. `text` is the mark's current value. `result_end` is the earliest time at
     /// which the result can expire, if known.
     ///
-    /// If the mark and the result are on different shards, a failover could preserve the deletion
-    /// but lose the result. In that case, the mark stays in place and expires just before the
-    /// result.
+    /// If the mark and the result are on different shards, or the deletion could reach a promoted
+    /// replica, a failover could preserve the deletion but lose the result. In that case, the mark
+    /// stays in place and expires just before the result.
     pub(super) async fn expiring_with_result(
         &self,
         text: &str,

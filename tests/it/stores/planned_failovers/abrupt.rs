@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use harness::cluster::Cluster;
-use harness::sentinel::{Fall, Guarded};
+use harness::sentinel::{Fall, Guarded, SERVICE, Sentinel};
 use rstest::rstest;
 
 use super::orders::{Harm, Orders};
@@ -30,14 +30,21 @@ async fn assert_no_repeats<F: Future<Output = Harm>>(failover: impl Fn() -> F) {
 }
 
 #[rstest]
-#[case::forced(Fall::Commanded)]
-#[case::killed(Fall::Killed)]
+#[case::forced(Fall::Commanded, 3)]
+#[case::forced_by_an_unlisted_sentinel(Fall::Commanded, 2)]
+#[case::killed(Fall::Killed, 3)]
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test(flavor = "multi_thread")]
-async fn sentinel_repeats_no_order(#[case] fall: Fall) {
+async fn sentinel_repeats_no_order(#[case] fall: Fall, #[case] listed: usize) {
     assert_no_repeats(async || {
         let guarded = Guarded::start(1).await;
-        let orders = Orders::start(&guarded.url()).await;
+
+        // The first sentinel is the one that leads a forced failover.
+        let hosts = guarded.sentinels[3 - listed..]
+            .iter()
+            .map(Sentinel::address);
+        let hosts = hosts.collect::<Vec<_>>().join(",");
+        let orders = Orders::start(&format!("redis-sentinel://{hosts}#{SERVICE}")).await;
 
         guarded.names(guarded.fall(fall).await).await;
         orders.count_harm().await
@@ -54,7 +61,9 @@ async fn cluster_repeats_no_order(#[case] command: Option<&str>) {
     assert_no_repeats(async || {
         let cluster = Cluster::start(3, 1).await;
         cluster.replicated(0).await;
-        let orders = Orders::start(&cluster.url()).await;
+
+        // A cluster demotes its old primary within milliseconds, so few calls would miss the moment.
+        let orders = Orders::start_with(&cluster.url(), 200).await;
 
         cluster.be_impatient().await;
         match command {

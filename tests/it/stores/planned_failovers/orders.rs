@@ -53,6 +53,11 @@ impl Orders {
     /// Starts making calls with distlock's default settings. Returns once [`CALLS`] calls have
     /// succeeded.
     pub(super) async fn start(url: &str) -> Orders {
+        Orders::start_with(url, WORKERS).await
+    }
+
+    /// Like [`start`](Self::start), with this many concurrent calls.
+    pub(super) async fn start_with(url: &str, workers: usize) -> Orders {
         // Connect once first, to create the tables.
         connect(url).await;
 
@@ -62,7 +67,7 @@ impl Orders {
             ledger: Arc::default(),
             workers: JoinSet::new(),
         };
-        for _ in 0..WORKERS {
+        for _ in 0..workers {
             let worker = submit_orders(locks.clone(), orders.ledger.clone());
             orders.workers.spawn(worker);
         }

@@ -256,14 +256,14 @@ async fn a_lock_that_is_resumed_during_a_revocation_is_revoked() {
     let ticket = guard.suspend(FOREVER).await.unwrap();
 
     proxy.arm(REVOKE, 0, Trip::Hold(Way::Requests));
-    let revokes = async { operator.revoke("k").await.unwrap() };
+    let revocation = async { operator.revoke("k").await.unwrap() };
     let resumes = async {
         proxy.tripped(1).await;
         let guard = hold(locks.lock("k").resume(&ticket)).await;
         proxy.pass();
         guard
     };
-    let both = Box::pin(async { tokio::join!(revokes, resumes) });
+    let both = Box::pin(async { tokio::join!(revocation, resumes) });
     let (revoked, guard) = soon("the revocation", both).await;
 
     let tokens: Vec<_> = revoked.iter().map(|it| it.token.as_deref()).collect();

@@ -30,18 +30,6 @@ fn spawn_charge(request: LockRequest) -> (Body, JoinHandle<Result<u32, LockError
     (body, call)
 }
 
-/// Starts a primary, and replicas that have acknowledged a write. Until then, a replica that is
-/// silent looks like one that is loading its snapshot.
-async fn replicated(replicas: usize, options: Options) -> Vec<Server> {
-    let servers = followed(replicas, options).await;
-    eventually("the first acknowledgements", async || {
-        let info = servers[0].info("replication").await.unwrap();
-        !info.contains("offset=0")
-    })
-    .await;
-    servers
-}
-
 async fn calls_of(server: &Server, command: &str) -> u64 {
     server.calls().await.get(command).copied().unwrap_or(0)
 }
@@ -51,14 +39,14 @@ async fn calls_of(server: &Server, command: &str) -> u64 {
 #[case::resp2("?protocol=resp2")]
 #[tokio::test]
 async fn a_function_starts_only_once_every_replica_has_its_mark(#[case] query: &str) {
-    let servers = replicated(2, Server::options()).await;
+    let servers = followed(2, Server::options()).await;
     let locks = connect(&format!("{}{query}", servers[0].url())).await;
     servers[2].freeze();
 
-    // A second `WAIT` shows that the first has timed out with one confirmation.
+    // Five `WAIT`s have timed out after this, which is longer than a new replica may take to answer.
     let (body, call) = spawn_charge(locks.lock("k"));
-    let is_decided = async || body.starts() > 0 || calls_of(&servers[0], "wait").await > 1;
-    eventually("a second WAIT", is_decided).await;
+    let is_decided = async || body.starts() > 0 || calls_of(&servers[0], "wait").await > 5;
+    eventually("a sixth WAIT", is_decided).await;
     assert_eq!(body.starts(), 0);
 
     servers[2].thaw();
@@ -83,7 +71,7 @@ async fn concurrent_calls_share_a_confirmation() {
 
 #[tokio::test]
 async fn other_calls_do_not_wait_for_a_silent_replica() {
-    let servers = replicated(1, Server::options()).await;
+    let servers = followed(1, Server::options()).await;
     let locks = connect(&servers[0].url()).await;
     charge(locks.lock("done")).await.unwrap();
     let waits = calls_of(&servers[0], "wait").await;
@@ -112,7 +100,7 @@ async fn a_lone_server_gets_no_additional_request() {
 #[tokio::test]
 #[ignore = "races a clock"]
 async fn an_unconfirmed_attempt_fails_and_leaves_no_doubt() {
-    let servers = replicated(1, Server::options()).await;
+    let servers = followed(1, Server::options()).await;
     let locks = connect_fail_fast(&servers[0].url()).await;
     servers[1].freeze();
 
@@ -126,7 +114,7 @@ async fn an_unconfirmed_attempt_fails_and_leaves_no_doubt() {
 
 #[tokio::test]
 async fn calls_continue_once_the_primary_has_lost_its_replica() {
-    let servers = replicated(1, Server::options()).await;
+    let servers = followed(1, Server::options()).await;
     let locks = connect(&servers[0].url()).await;
     charge(locks.lock("before")).await.unwrap();
 
@@ -186,7 +174,7 @@ async fn a_replica_in_a_full_sync_and_a_backup_tool_are_not_awaited() {
 #[case::with_a_replica(1)]
 #[tokio::test]
 async fn a_function_does_not_start_on_a_server_that_lacks_its_lock(#[case] replicas: usize) {
-    let servers = replicated(replicas, Server::options()).await;
+    let servers = followed(replicas, Server::options()).await;
     let proxy = Proxy::start(&servers[0]).await;
     let locks = connect(&format!("{}?protocol=resp2", proxy.url())).await;
     charge(locks.lock("first")).await.unwrap();
@@ -202,9 +190,63 @@ async fn a_function_does_not_start_on_a_server_that_lacks_its_lock(#[case] repli
     assert_eq!(charge(locks.lock("k").wait(LONG)).await.unwrap(), 7);
 }
 
+/// The result is saved on a primary whose replica has already been promoted. If the call then deleted
+/// its mark, that request could reach the replica, which would be left with neither.
+#[tokio::test]
+async fn a_mark_outlives_a_result_that_was_saved_in_a_separate_request() {
+    let servers = followed(1, Server::options()).await;
+    let locks = connect(&servers[0].url()).await;
+    let once = || locks.lock("k").idempotent(10 * LONG).at_most_once();
+
+    let nested = locks.lock("k").run(once().run(async {
+        servers[1].writable().await;
+        Ok::<u32, LockError>(7)
+    }));
+    assert_eq!(Box::pin(nested).await.unwrap(), 7);
+    locks.shutdown(LONG).await;
+
+    assert!(servers[0].exists(&result_of("k")).await);
+    assert!(servers[0].exists(MARK).await && servers[1].exists(MARK).await);
+}
+
+#[tokio::test]
+#[ignore = "races a clock"]
+async fn a_replica_that_is_loading_its_snapshot_is_not_awaited() {
+    let options = Server::options()
+        .directive("repl-diskless-sync-delay", "0")
+        .directive("rdbcompression", "no");
+    let primary = options.start().await;
+    let fill = "for i = 1, 2000 do redis.call('SET', i, string.rep('x', 2000)) end";
+    let fill = cmd("EVAL").arg(fill).arg(0).clone();
+    primary.query::<()>(&fill).await.unwrap();
+
+    // Each key takes a tenth of a second to load.
+    let replica = Server::options()
+        .directive("loading-process-events-interval-bytes", "1024")
+        .directive("key-load-delay", "100000");
+    let replica = replica.start().await;
+    let mut follow = cmd("REPLICAOF");
+    follow.arg(primary.address().split(':').collect::<Vec<_>>());
+    replica.query::<()>(&follow).await.unwrap();
+    let is_online = async || {
+        let info = primary.info("replication").await.unwrap();
+        info.contains("state=online,offset=0")
+    };
+    eventually("the snapshot", is_online).await;
+
+    let locks = connect(&primary.url()).await;
+    soon("the first call", charge(locks.lock("first")))
+        .await
+        .unwrap();
+    let waits = calls_of(&primary, "wait").await;
+    charge(locks.lock("second")).await.unwrap();
+    assert_eq!(calls_of(&primary, "wait").await, waits);
+    assert!(is_online().await);
+}
+
 #[tokio::test]
 async fn skip_check_turns_the_confirmation_off() {
-    let servers = replicated(1, Server::options()).await;
+    let servers = followed(1, Server::options()).await;
     let locks = connect(&format!("{}?skip_check=replication", servers[0].url())).await;
     servers[1].freeze();
 
@@ -214,7 +256,7 @@ async fn skip_check_turns_the_confirmation_off() {
 
 #[tokio::test]
 async fn replica_acks_replaces_the_number_of_replicas() {
-    let servers = replicated(2, Server::options()).await;
+    let servers = followed(2, Server::options()).await;
     let locks = builder(servers[0].url()).replica_acks(1).build().await;
     servers[2].freeze();
 
@@ -223,7 +265,7 @@ async fn replica_acks_replaces_the_number_of_replicas() {
 
 #[tokio::test]
 async fn the_documented_acl_allows_the_confirmation() {
-    let servers = replicated(1, Server::options().user(&acl::documented_acl())).await;
+    let servers = followed(1, Server::options().user(&acl::documented_acl())).await;
     let locks = connect(&acl::url(&servers[0])).await;
 
     charge(locks.lock("k")).await.unwrap();
@@ -234,12 +276,14 @@ async fn the_documented_acl_allows_the_confirmation() {
 
 #[tokio::test]
 async fn a_user_without_wait_is_refused_only_if_there_are_replicas() {
-    let servers = replicated(1, Server::options().user(&acl::without("+wait"))).await;
+    let servers = followed(1, Server::options().user(&acl::without("+wait"))).await;
     let locks = connect(&acl::url(&servers[0])).await;
 
     let error = not_started(locks.lock("k")).await;
     assert!(!error.is_transient(), "{error}");
     assert!(error.to_string().contains("`+wait`"), "{error}");
+    let findings = format!("{:?}", locks.diagnose().await);
+    assert!(findings.contains("`+wait`"), "{findings}");
 
     servers[1].kill();
     let charged = async || charge(locks.lock("k").wait(LONG)).await.is_ok();
@@ -250,7 +294,7 @@ async fn a_user_without_wait_is_refused_only_if_there_are_replicas() {
 async fn a_server_without_wait_only_causes_a_warning() {
     events::capture_logs();
     let options = Server::options().directive("rename-command", "WAIT hidden");
-    let servers = replicated(1, options).await;
+    let servers = followed(1, options).await;
     let locks = connect(&servers[0].url()).await;
 
     for key in ["first", "second"] {

@@ -124,7 +124,7 @@ pub(super) fn unlogged(exposure: &MaybeRow<'_>) -> Result<Option<Hazard>> {
             format!(
                 "some tables are UNLOGGED ({tables}), so locks and results can be lost in a crash"
             ),
-            "run `ALTER TABLE .. SET LOGGED`",
+            "for each of them, run `ALTER TABLE <table> SET LOGGED`",
         )
     }))
 }

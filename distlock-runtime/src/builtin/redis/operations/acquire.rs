@@ -278,7 +278,7 @@ impl Connection {
         };
 
         let acquiring = self.run_acquisition(script, lock, mark);
-        let (reply, is_surveyed) = if mark.is_some() && self.is_survey_due() {
+        let (reply, is_surveyed) = if mark.is_some() && self.survey.is_due() {
             let surveying = boxed(self.read_survey(lock.timeout));
             let (reply, survey) = boxed(join(acquiring, surveying)).await;
             (reply?, survey.is_ok() && self.keeps_marks_alone())
@@ -316,7 +316,7 @@ impl Connection {
 
     /// Returns whether, by the last reading, a mark is safe as soon as this server has written it.
     fn keeps_marks_alone(&self) -> bool {
-        self.seems_safe() && !self.needs_confirmation() && !self.may_be_replica()
+        self.survey.seems_safe() && !self.needs_confirmation() && !self.may_be_replica()
     }
 
     /// Acquires several locks atomically, with `ACQUIRE_ALL`.

@@ -28,6 +28,7 @@ use crate::builtin::redis::protocol::scripts::{self, MAY_START, REPLACE};
 use crate::builtin::redis::transport::ack_batch::AckWaiter;
 use crate::builtin::redis::transport::connection::Connection;
 use crate::builtin::redis::transport::pool::Pool;
+use crate::builtin::redis::transport::sentinel::Primary;
 use crate::store::{Cause, Lock, MARK_SUFFIX, Replacement, StoreError};
 
 impl Connection {
@@ -39,9 +40,9 @@ impl Connection {
         lock: &Lock<'_>,
         replacement: Replacement<'_>,
     ) -> Result<Option<String>> {
-        if !self.seems_safe() {
+        if !self.survey.seems_safe() {
             self.renew_survey(lock.timeout).await?;
-            self.ensure_safe()?;
+            self.survey.ensure_safe()?;
         }
 
         // Act on the last reading, and check it in the same round trip. If the server has changed
@@ -59,7 +60,7 @@ impl Connection {
             return Ok(found);
         }
         renewed?;
-        self.ensure_safe()?;
+        self.survey.ensure_safe()?;
         if self.may_be_replica() {
             return Err(self.error_of_replica());
         }
@@ -79,7 +80,7 @@ impl Connection {
     }
 
     async fn renew_survey(&self, timeout: Duration) -> Result<()> {
-        if self.is_survey_due() {
+        if self.survey.is_due() {
             self.read_survey(timeout).await?;
         }
         Ok(())
@@ -123,17 +124,19 @@ impl Connection {
             scripts.push((&MAY_START.source, check));
         }
 
+        let primary = self.endpoint.primary.as_ref();
+        let timeout = lock.timeout + primary.map_or(Duration::ZERO, Primary::consent_delay);
         let (reply, outcome) = oneshot::channel();
         let member = AckWaiter {
             scripts,
-            deadline: Time::after(lock.timeout),
+            deadline: Time::after(timeout),
             reply,
         };
         if let Some(sender) = self.attempts.join(member) {
             task::spawn(send_batches(sender, self.clone(), second.clone()));
         }
 
-        match tokio::time::timeout(lock.timeout, outcome).await {
+        match tokio::time::timeout(timeout, outcome).await {
             Ok(Ok(reply)) => self.replaced(&reply?, replacement),
             _ => Err(unconfirmed(self)),
         }
@@ -168,8 +171,8 @@ impl Connection {
                 );
                 Err(StoreError::transient(text).because(Cause::LockIsGone))
             }
-            // The lock is on another node. The mark of a finished call then stays until its result
-            // expires, so the write would have found it.
+            // The lock is on another node. In a cluster, the mark of a finished call stays until its
+            // result expires, so the write would have found it.
             Err(error) if self.endpoint.setup.in_cluster && !error.is_unanswered() => Ok(()),
             Err(error) => Err(error),
         }

@@ -11,7 +11,6 @@
 //! Callers that arrive in the meantime form the next batch.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::{RedisError, Value};
@@ -26,7 +25,7 @@ use crate::builtin::redis::protocol::scripts::millis;
 use crate::builtin::redis::transport::ack_batch::{AckSender, AckWaiter};
 use crate::builtin::redis::transport::connection::Connection;
 use crate::builtin::redis::transport::pool::Pool;
-use crate::builtin::redis::transport::survey::is_unavailable;
+use crate::builtin::redis::transport::surveying::is_unavailable;
 use crate::builtin::{Result, ServerCheck};
 use crate::store::{Cause, StoreError};
 
@@ -67,8 +66,9 @@ pub(super) async fn send_batches(mut sender: AckSender, main: Arc<Connection>, p
 impl Route<'_> {
     async fn send_batch(&self, members: Vec<AckWaiter>) {
         let scripts = members.iter().flat_map(|member| &member.scripts);
-        let writes = scripts.map(|(_, command)| command.clone()).collect();
-        let mut replies = match self.send_with_wait(writes).await {
+        let commands = scripts.map(|(_, command)| command.clone()).collect();
+        let sent = Time::now();
+        let mut replies = match self.send_with_wait(commands).await {
             Ok(replies) => replies.into_iter(),
             Err(error) => return complete_all(members, &Err(error)),
         };
@@ -85,7 +85,7 @@ impl Route<'_> {
             return;
         }
 
-        let confirmed = boxed(self.confirm(&writers, replies.collect())).await;
+        let confirmed = boxed(self.confirm(&writers, replies.collect(), sent)).await;
         complete_all(writers, &confirmed.map(|()| Value::Int(1)));
     }
 
@@ -121,12 +121,13 @@ impl Route<'_> {
         Ok(written)
     }
 
-    /// Implements steps 2 and 3. `replies` are those to the first `WAIT` and `INFO`.
-    async fn confirm(&self, writers: &[AckWaiter], mut replies: Replies) -> Result<()> {
+    /// Implements steps 2 and 3. `replies` are those to the first `WAIT` and `INFO`, which were
+    /// sent at `sent`.
+    async fn confirm(&self, writers: &[AckWaiter], mut replies: Replies, sent: Time) -> Result<()> {
         let is_waiting = |it: &AckWaiter| Time::now() < it.deadline && !it.reply.is_closed();
 
         let confirmed = loop {
-            let confirmed = self.count_confirmations(replies)?;
+            let confirmed = self.count_confirmations(replies, sent)?;
             if confirmed >= self.main.replicas_to_await().into() {
                 break confirmed;
             }
@@ -138,18 +139,19 @@ impl Route<'_> {
 
         let primary = self.second.endpoint.primary.as_ref();
         let Some(primary) = primary.filter(|it| confirmed < it.candidates()) else {
+            self.main.sentinels.lock().end_shortfall();
             return Ok(());
         };
 
-        let mut links = std::mem::take(&mut *self.main.sentinels.lock());
-        let consent = boxed(primary.ensure_undisputed(&mut links)).await;
-        *self.main.sentinels.lock() = links;
+        let mut panel = std::mem::take(&mut *self.main.sentinels.lock());
+        let consent = boxed(primary.ensure_undisputed(&mut panel, confirmed)).await;
+        *self.main.sentinels.lock() = panel;
         consent
     }
 
     /// Returns how many replicas have confirmed the writes, and updates the survey with the number
     /// of those that have to.
-    fn count_confirmations(&self, mut replies: Replies) -> Result<u64> {
+    fn count_confirmations(&self, mut replies: Replies, sent: Time) -> Result<u64> {
         let (info, wait) = (replies.pop(), replies.pop());
         let text = self.second.info_in(info.unwrap_or(Ok(Value::Nil)))?;
         let info = Info(&text);
@@ -163,7 +165,7 @@ impl Route<'_> {
             self.main.survey.observe(info.followers());
             return Ok(0);
         };
-        self.main.survey.observe_after_wait(info.followers());
+        self.main.survey.observe_after_wait(info.followers(), sent);
 
         match wait {
             Ok(count) => Ok(self.second.number(&count)?.unsigned_abs()),
@@ -181,18 +183,23 @@ impl Route<'_> {
         }
 
         if code_of(&error) == Some("NOPERM") {
-            let found = "Redis has replicas, but our user isn't allowed to wait for them";
-            let fix = "grant `+wait` to the Redis user";
-            return Hazard::refusal(&[Hazard::new(ServerCheck::Replication, found, fix)], &[]);
+            return Hazard::refusal(&[forbidden_wait()], &[]);
         }
 
-        self.main.survey.lacks_wait.store(true, Ordering::Relaxed);
+        self.main.survey.note_missing_wait();
         let text = "this server has replicas but doesn't support the WAIT command, so a `#[once]` \
             or `at_most_once` function can run again after a failover; to silence this warning, \
             add `skip_check=replication` to the URL's parameters";
         self.main.warn(ServerCheck::Replication, text);
         Ok(())
     }
+}
+
+/// Returns the hazard of a server with replicas, on which our user may not run `WAIT`.
+pub(super) fn forbidden_wait() -> Hazard {
+    let found = "Redis has replicas, but our user isn't allowed to wait for them";
+    let fix = "grant `+wait` to the Redis user";
+    Hazard::new(ServerCheck::Replication, found, fix)
 }
 
 fn complete_all(members: Vec<AckWaiter>, outcome: &Result<Value>) {

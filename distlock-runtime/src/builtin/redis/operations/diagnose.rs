@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use super::confirmation::forbidden_wait;
 use crate::builtin::ServerCheck;
 use crate::builtin::hazard::Hazard;
 use crate::builtin::redis::protocol::command::Command;
-use crate::builtin::redis::protocol::info::Info;
+use crate::builtin::redis::protocol::error_reply::code_of;
+use crate::builtin::redis::protocol::info::{Followers, Info};
 use crate::builtin::redis::transport::connection::Connection;
 use crate::builtin::redis::transport::connector::waiters_poll;
 use crate::store::{Finding, Severity};
@@ -13,6 +15,9 @@ use crate::store::{Finding, Severity};
 /// The advice for replicas that don't all confirm each lock.
 const AWAIT_REPLICAS: &str = "set `replica_acks` to the number of replicas, although no lock can \
     then be acquired while a replica is down, including after a failover";
+
+/// The longest silence of a replica that `doctor` accepts. A healthy one reports every second.
+const MAX_LAG_SECONDS: u64 = 5;
 
 /// How a lock survives the failure of its server.
 #[derive(Clone, Copy)]
@@ -45,6 +50,9 @@ impl Connection {
                     skipped: &self.endpoint.setup.config.skipped_checks,
                 };
                 let mut findings = judge(&Info(&info), replication, leniency);
+                if matches!(replication, Replication::Acks(0)) {
+                    findings.extend(self.confirmation(&Info(&info), timeout).await);
+                }
                 if self.endpoint.primary.is_some() {
                     findings.extend(isolation(&Info(&info), replication));
                 }
@@ -64,6 +72,29 @@ impl Connection {
         }
 
         findings
+    }
+
+    /// Returns a finding if the server has replicas, but they can't confirm marks.
+    async fn confirmation(&self, info: &Info<'_>, timeout: Duration) -> Option<Finding> {
+        if info.followers() == Followers::default() || self.skips(ServerCheck::Replication) {
+            return None;
+        }
+
+        let wait = Command::new("WAIT").number(0).number(1);
+        let error = self.send(&wait, timeout).await.err();
+        if error.as_ref().and_then(code_of) == Some("NOPERM") {
+            return Some(forbidden_wait().finding_unless(&[]));
+        }
+
+        let lag = info.longest_lag().filter(|lag| *lag > MAX_LAG_SECONDS)?;
+        Some(Finding::warning(
+            "replicas",
+            format!(
+                "a replica has been silent for {lag}s, so new `#[once]` and `at_most_once` calls \
+                 can't start"
+            ),
+            "find the replica with `INFO replication` on the primary, and repair or stop it",
+        ))
     }
 }
 
@@ -90,7 +121,7 @@ fn judge(info: &Info<'_>, replication: Replication, leniency: Leniency<'_>) -> V
         ),
         judged(ServerCheck::Persistence, "persistence", "`appendonly yes`"),
         if role.severity == Severity::Ok {
-            replicas(info, replication)
+            replicas(info, replication, leniency)
         } else {
             role
         },
@@ -136,10 +167,13 @@ fn finding_of(risk: &Hazard, info: &Info<'_>, leniency: Leniency<'_>) -> Finding
 }
 
 /// Compares the number of connected replicas with what `replication` needs.
-fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
+fn replicas(info: &Info<'_>, replication: Replication, leniency: Leniency<'_>) -> Finding {
     let connected = info.replicas();
     match (connected, replication) {
         (0, Replication::Acks(0) | Replication::Quorum) => Finding::of_no_replicas(),
+        (_, Replication::Acks(0)) if leniency.skipped.contains(&ServerCheck::Replication) => {
+            Finding::of_asynchronous_replicas(&connected, AWAIT_REPLICAS)
+        }
         (_, Replication::Acks(0)) => Finding::of_lossy_failover(
             format!(
                 "{connected} connected; `#[once]` and `at_most_once` wait for them, but a failover \

@@ -16,10 +16,10 @@ pub(crate) struct Info<'a>(pub(crate) &'a str);
 /// The replicas that a primary sends its writes to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Followers {
-    /// The replicas that have acknowledged a write.
-    pub(crate) proven: u32,
-    /// The replicas that haven't. Each is either still loading its snapshot, which can take minutes,
-    /// or is about to send its first acknowledgement.
+    /// The replicas that have acknowledged a write, or have fallen silent before they did.
+    pub(crate) settled: u32,
+    /// The replicas that respond, but haven't acknowledged a write. Each is either still loading
+    /// its snapshot, which can take minutes, or is about to send its first acknowledgement.
     pub(crate) new: u32,
 }
 
@@ -62,19 +62,33 @@ impl Info<'_> {
     /// neither does the placeholder that Azure reports.
     pub(crate) fn followers(&self) -> Followers {
         let mut followers = Followers::default();
-        for line in self.0.lines().filter(|line| line.starts_with("slave")) {
-            let has = |field| line.split([':', ',']).any(|found| found == field);
-            if !has("state=online") || has("port=0") {
-                continue;
-            }
-
-            if has("offset=0") {
+        for replica in self.online_replicas() {
+            if detail(replica, "offset") == Some(0) && detail(replica, "lag") < Some(2) {
                 followers.new += 1;
             } else {
-                followers.proven += 1;
+                followers.settled += 1;
             }
         }
         followers
+    }
+
+    /// Returns how many seconds ago the most silent replica last contacted the server.
+    pub(crate) fn longest_lag(&self) -> Option<u64> {
+        let replicas = self.online_replicas();
+        replicas.filter_map(|replica| detail(replica, "lag")).max()
+    }
+
+    fn online_replicas(&self) -> impl Iterator<Item = &str> {
+        self.0.lines().filter(|line| {
+            line.starts_with("slave")
+                && line.contains("state=online")
+                && detail(line, "port") != Some(0)
+        })
+    }
+
+    /// Returns whether the server has replicas, has had some, or has been one.
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.replicas() > 0 || self.field("repl_backlog_active") == Some("1")
     }
 
     /// Returns the settings with which the server provably loses marks. `is_local` excuses a server
@@ -159,6 +173,13 @@ impl Info<'_> {
     }
 }
 
+/// Returns a number from a line such as `slave0:ip=10.0.0.2,port=6379,state=online,offset=70,lag=0`.
+fn detail(replica: &str, name: &str) -> Option<u64> {
+    let mut details = replica.split([':', ',']);
+    let value = details.find_map(|detail| detail.strip_prefix(name)?.strip_prefix('='));
+    value?.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -229,12 +250,13 @@ mod tests {
             ("ip=10.0.0.2,port=6379,state=online,offset=70,lag=0", 1, 0),
             ("ip=fd00::2,port=6379,state=online,offset=14,lag=9", 1, 0),
             ("ip=10.0.0.2,port=6379,state=online,offset=0,lag=0", 0, 1),
+            ("ip=10.0.0.2,port=6379,state=online,offset=0,lag=2", 1, 0),
             ("ip=10.0.0.2,port=6379,state=wait_bgsave,offset=0", 0, 0),
             ("ip=10.0.0.2,port=0,state=online,offset=70,lag=0", 0, 0),
         ];
-        for (replica, proven, new) in table {
+        for (replica, settled, new) in table {
             let info = format!("slave_priority:100\r\nslave0:{replica}\r\n");
-            let expected = Followers { proven, new };
+            let expected = Followers { settled, new };
             assert_eq!(Info(&info).followers(), expected, "{replica}");
         }
     }

@@ -287,7 +287,10 @@ impl<S: Servers> Store for RedisStore<S> {
             // all nodes can be treated as one replication stream.
             Some(0)
         } else {
-            (self.setup.in_cluster || self.setup.has_one_shard()).then_some(node)
+            // A request can reach a promoted replica that lacks the previous request's write, so
+            // writes keep their order only on a server that is never replaced.
+            let may_fail_over = self.setup.may_fail_over.load(Ordering::Relaxed);
+            (self.setup.has_one_shard() && !may_fail_over).then_some(node)
         };
 
         let shard = Shard {

@@ -55,9 +55,14 @@ impl Connection {
         if info.is_empty() {
             let text = "can't check the server's eviction and persistence settings or its replicas \
                 because the INFO command failed, so a `#[once]` or `at_most_once` function can run \
-                again after a failover; grant `+info` to the Redis user, or check the settings \
-                yourself and call `skip_check(ServerCheck::Eviction)`";
-            return self.warn(ServerCheck::Eviction, text);
+                again after a failover; grant `+info` to the Redis user, or accept the risk by \
+                adding `skip_check=eviction,replication` to the URL's parameters";
+            let check = if self.skips(ServerCheck::Eviction) {
+                ServerCheck::Replication
+            } else {
+                ServerCheck::Eviction
+            };
+            return self.warn(check, text);
         }
 
         for risk in Info(&info).risks() {

@@ -30,6 +30,9 @@ pub(crate) struct Setup {
     /// This is set in a cluster, after a `CROSSSLOT` error, and after connecting to a server that
     /// may be a proxy. It is never cleared.
     pub(crate) may_be_sharded: AtomicBool,
+    /// Whether another server could take over from one of ours. This is set in a cluster, with
+    /// Sentinel, and once `INFO` has revealed replication. It is never cleared.
+    pub(crate) may_fail_over: AtomicBool,
     /// Whether our user has shown that it may run the commands for shared locks.
     pub(crate) may_share: AtomicBool,
     pub(crate) identity: Identity,
@@ -57,6 +60,10 @@ impl Setup {
     /// locks.
     pub(crate) fn has_one_shard(&self) -> bool {
         !self.may_be_sharded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn assume_failovers(&self) {
+        self.may_fail_over.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn assume_shards(&self) {

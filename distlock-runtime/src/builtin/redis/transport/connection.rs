@@ -17,7 +17,7 @@ use redis::{RedisError, Value};
 use super::ack_batch::AckBatch;
 use super::client::Setup;
 use super::link::Link;
-use super::sentinel::Primary;
+use super::sentinel::{Panel, Primary};
 use super::socket::{self, Outgoing, Socket};
 use super::survey::Survey;
 use crate::base::clock::Time;
@@ -79,8 +79,8 @@ pub(crate) struct Connection {
     pub(crate) acks: AckBatch,
     /// This connection's callers that wait for their marks to be confirmed.
     pub(crate) attempts: AckBatch,
-    /// The connections over which those confirmations ask the sentinels.
-    pub(crate) sentinels: Mutex<Vec<Option<Link>>>,
+    /// What those confirmations need in order to ask the sentinels.
+    pub(crate) sentinels: Mutex<Panel>,
     pub(crate) survey: Survey,
     /// Limits how many bytes of large saved results are being read at the same time.
     pub(crate) downloads: Downloads,
@@ -95,6 +95,9 @@ impl Connection {
 
         if !link.capabilities.is_standalone {
             endpoint.setup.assume_shards();
+        }
+        if endpoint.primary.is_some() {
+            endpoint.setup.assume_failovers();
         }
 
         let survey = Survey::default();

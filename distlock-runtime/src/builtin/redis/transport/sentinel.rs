@@ -31,6 +31,7 @@ use tokio::sync::watch as latest;
 use tokio::time::{Instant, timeout_at};
 
 use self::consent::LastReport;
+pub(crate) use self::consent::Panel;
 use self::election::{Predecessor, PrimaryElection, Vote};
 use super::client::Setup;
 use super::link::Link;

@@ -7,32 +7,33 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use redis::{RedisError, Value};
-
-use super::connection::Connection;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
-use crate::builtin::hazard::Hazard;
-use crate::builtin::redis::protocol::command::Command;
-use crate::builtin::redis::protocol::error_reply::code_of;
-use crate::builtin::redis::protocol::info::{Followers, Info};
-use crate::builtin::{Result, ServerCheck};
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::info::Followers;
 use crate::store::StoreError;
 
 /// How long a reading is trusted. One call renews it halfway, so that the others don't have to.
 const MAX_AGE: Duration = Duration::from_secs(1);
+
+/// How long a new replica may leave a `WAIT` unanswered before it is taken to be loading its
+/// snapshot. A replica that is silent instead has a `lag` of two seconds by then.
+const MAX_FIRST_ACK_DELAY: Duration = Duration::from_millis(2_100);
+
+/// How long a server is taken not to implement `WAIT`. The error may have been a proxy's passing one.
+const WAIT_PAUSE: Duration = Duration::from_secs(10);
 
 /// The state of a server, as seen over one connection.
 #[derive(Default)]
 pub(crate) struct Survey {
     reading: Mutex<Option<Reading>>,
     /// The number of replicas that have to confirm a mark. A reading only ever raises it. A replica
-    /// may have left because it was promoted, so only a `WAIT` that has timed out lowers it.
+    /// may have left because it was promoted, so only a `WAIT` can lower it.
     followers: AtomicU32,
-    /// The number of new replicas that haven't answered a `WAIT`, and must be loading a snapshot.
-    loading: AtomicU32,
-    /// Whether the server turned out not to implement `WAIT`.
-    pub(crate) lacks_wait: AtomicBool,
+    /// The number of new replicas that haven't answered a `WAIT`, and when the first was sent.
+    unanswered: Mutex<Option<(u32, Time)>>,
+    /// When the server last rejected `WAIT` as a command that it doesn't have.
+    wait_rejected: Mutex<Option<Time>>,
     /// Whether the server was a replica when it last reported its role.
     pub(super) is_replica: AtomicBool,
 }
@@ -46,72 +47,31 @@ struct Reading {
 }
 
 impl Survey {
-    /// Records the replicas that `INFO` has listed.
-    pub(crate) fn observe(&self, Followers { proven, new }: Followers) {
-        // Wait once for a new replica, because that is the only way to tell whether it is ready.
-        let loading = self.loading.fetch_min(new, Ordering::Relaxed);
-        let expected = proven + new.saturating_sub(loading);
-        self.followers.fetch_max(expected, Ordering::Relaxed);
-    }
-
-    /// Records the replicas that `INFO` has listed just after a `WAIT`.
-    pub(crate) fn observe_after_wait(&self, Followers { proven, new }: Followers) {
-        self.loading.store(new, Ordering::Relaxed);
-        self.followers.store(proven, Ordering::Relaxed);
-    }
-}
-
-impl Connection {
-    /// Reads `INFO`, and updates the survey. Returns an empty text if the server hides its settings.
-    pub(crate) async fn read_survey(&self, timeout: Duration) -> Result<String> {
-        let sent = Time::now();
-        let text = self.info_in(self.send(&Command::new("INFO"), timeout).await)?;
-        let info = Info(&text);
-
-        let survey = &self.survey;
-        survey.observe(info.followers());
-        if info.field("role").is_some() {
-            for flag in [&survey.is_replica, &self.endpoint.was_replica] {
-                flag.store(info.is_replica(), Ordering::Relaxed);
-            }
-        }
-
-        let skipped = &self.endpoint.setup.config.skipped_checks;
-        let refusal = Hazard::refusal(&info.hazards(self.endpoint.is_local), skipped).err();
-        *survey.reading.lock() = Some(Reading {
+    /// Records the verdict on the settings in the reply to an `INFO` that was sent at `sent`.
+    pub(super) fn set_reading(&self, sent: Time, verdict: Result<()>) {
+        *self.reading.lock() = Some(Reading {
             sent,
             is_being_renewed: false,
-            refusal,
+            refusal: verdict.err(),
         });
-        Ok(text)
-    }
-
-    /// Returns the text of a reply to `INFO`, which is empty if the server doesn't allow the command.
-    pub(crate) fn info_in(&self, reply: Result<Value, RedisError>) -> Result<String> {
-        match reply {
-            Ok(reply) => Ok(self.text(&reply).unwrap_or_default()),
-            Err(error) if is_unavailable(&error) => Ok(String::new()),
-            Err(error) => Err(self.explain(error).nothing_done()),
-        }
     }
 
     /// Returns whether the last reading, however old, found a server that keeps its marks.
     pub(crate) fn seems_safe(&self) -> bool {
-        let reading = self.survey.reading.lock();
+        let reading = self.reading.lock();
         reading.as_ref().is_some_and(|it| it.refusal.is_none())
     }
 
     /// Fails if the last reading found a server that provably loses marks.
     pub(crate) fn ensure_safe(&self) -> Result<()> {
-        let reading = self.survey.reading.lock();
+        let reading = self.reading.lock();
         let refusal = reading.as_ref().and_then(|it| it.refusal.clone());
         refusal.map_or(Ok(()), Err)
     }
 
-    /// Returns whether the caller has to call [`read_survey`](Self::read_survey) before it relies
-    /// on the survey.
-    pub(crate) fn is_survey_due(&self) -> bool {
-        let mut reading = self.survey.reading.lock();
+    /// Returns whether the caller has to take a new reading before it relies on the survey.
+    pub(crate) fn is_due(&self) -> bool {
+        let mut reading = self.reading.lock();
         let Some(reading) = &mut *reading else {
             return true;
         };
@@ -121,66 +81,47 @@ impl Connection {
             || age >= MAX_AGE / 2 && !std::mem::replace(&mut reading.is_being_renewed, true)
     }
 
-    /// Returns whether another server could take over, so that a mark needs to be confirmed.
-    pub(crate) fn needs_confirmation(&self) -> bool {
-        if self.skips(ServerCheck::Replication) {
-            return self.endpoint.setup.config.replica_acks > 0;
+    /// Returns the number of replicas that a `WAIT` has to count.
+    pub(super) fn followers(&self) -> u32 {
+        let followers = self.followers.load(Ordering::Relaxed);
+        let is_recent = |rejected: Time| rejected.age() < WAIT_PAUSE;
+        if followers > 0 && self.wait_rejected.lock().is_some_and(is_recent) {
+            return 0;
+        }
+        followers
+    }
+
+    pub(crate) fn note_missing_wait(&self) {
+        *self.wait_rejected.lock() = Some(Time::now());
+    }
+
+    /// Records the replicas that `INFO` has listed.
+    pub(crate) fn observe(&self, listed: Followers) {
+        let expected = self.expected(listed);
+        self.followers.fetch_max(expected, Ordering::Relaxed);
+    }
+
+    /// Records the replicas that `INFO` has listed just after a `WAIT` that was sent at `sent`.
+    pub(crate) fn observe_after_wait(&self, listed: Followers, sent: Time) {
+        {
+            let mut unanswered = self.unanswered.lock();
+            let since = match *unanswered {
+                Some((count, since)) if listed.new <= count => since,
+                _ => sent,
+            };
+            *unanswered = (listed.new > 0).then_some((listed.new, since));
         }
 
-        let primary = self.endpoint.primary.as_ref();
-        self.replicas_to_await() > 0 || primary.is_some_and(|it| it.candidates() > 0)
+        let expected = self.expected(listed);
+        self.followers.store(expected, Ordering::Relaxed);
     }
 
-    /// Returns how many replicas have to confirm a mark.
-    pub(crate) fn replicas_to_await(&self) -> u32 {
-        match self.endpoint.setup.config.replica_acks {
-            0 if self.survey.lacks_wait.load(Ordering::Relaxed) => 0,
-            0 => self.survey.followers.load(Ordering::Relaxed),
-            explicit => explicit,
-        }
+    /// Returns how many of the listed replicas can be expected to confirm a write.
+    fn expected(&self, Followers { settled, new }: Followers) -> u32 {
+        let loading = match *self.unanswered.lock() {
+            Some((count, since)) if since.age() >= MAX_FIRST_ACK_DELAY => count,
+            _ => 0,
+        };
+        settled + new.saturating_sub(loading)
     }
-
-    /// Returns whether the server has to pass [`ensure_primary`](Self::ensure_primary) before it
-    /// grants a lock. The replicas in a cluster redirect every write.
-    pub(crate) fn may_be_replica(&self) -> bool {
-        self.survey.is_replica.load(Ordering::Relaxed)
-            && !self.endpoint.setup.in_cluster
-            && !self.skips(ServerCheck::Role)
-    }
-
-    /// Fails if the server is a replica that accepts writes. Its primary would never learn of a lock
-    /// that it grants. A read-only replica passes, because it rejects the lock itself.
-    pub(crate) async fn ensure_primary(&self, timeout: Duration) -> Result<()> {
-        let text = self.read_survey(timeout).await?;
-        if !self.may_be_replica() || Info(&text).field("slave_read_only") == Some("1") {
-            return Ok(());
-        }
-
-        self.retire_as_demoted();
-        Err(self.error_of_replica())
-    }
-
-    /// Returns the error for a request that needs a primary, but has reached a replica.
-    pub(crate) fn error_of_replica(&self) -> StoreError {
-        StoreError::transient(format!(
-            "{} is a replica, so the callers that use its primary wouldn't see its locks; connect \
-             to the primary",
-            self.address()
-        ))
-    }
-
-    pub(crate) fn skips(&self, check: ServerCheck) -> bool {
-        self.endpoint.setup.config.skipped_checks.contains(&check)
-    }
-}
-
-/// Returns whether `error` shows that a command isn't available to us. Proxies and managed services
-/// each have their own message for that, so this is any error reply that doesn't describe a passing
-/// state of the server.
-pub(crate) fn is_unavailable(error: &RedisError) -> bool {
-    let is_passing = |code| {
-        let codes = ["BUSY", "LOADING", "MASTERDOWN", "NOAUTH", "UNBLOCKED"];
-        codes.contains(&code)
-    };
-    code_of(error).is_some_and(|code| !is_passing(code))
 }

@@ -4,12 +4,16 @@
 //! a failover knows of it at first, and `SENTINEL FAILOVER` doesn't even need the others' votes. A
 //! majority therefore proves nothing. Every sentinel that is running has to consent, and has to be
 //! asked after the write.
+//!
+//! The leader may be a sentinel that the URL doesn't list. In that case, the listed ones have to
+//! keep consenting until they would have heard of a failover that explains the missing replica.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::election::Vote;
 use super::query::Report;
+use super::watch::PERIOD;
 use super::{Link, Primary, Service};
 use crate::base::clock::Time;
 use crate::base::erased::{boxed, join_all};
@@ -20,12 +24,57 @@ use crate::store::StoreError;
 /// times during this period.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 
+/// How long it can take for the news of a promotion to reach every sentinel. The leader notices the
+/// promotion within a second and announces it immediately, and again every two seconds.
+const NEWS_DELAY: Duration = Duration::from_secs(5);
+
+/// The state that one connection's requests for consent share.
+#[derive(Default)]
+pub(crate) struct Panel {
+    /// The connection to each sentinel, if there is one.
+    links: Vec<Option<Link>>,
+    shortfall: Option<Shortfall>,
+}
+
+/// A period in which no further replica went missing.
+#[derive(Clone, Copy)]
+struct Shortfall {
+    /// The number of replicas that confirmed the latest write.
+    confirmed: u64,
+    since: Time,
+    last_seen: Time,
+}
+
+impl Panel {
+    /// Records that all replicas have confirmed a write.
+    pub(crate) fn end_shortfall(&mut self) {
+        self.shortfall = None;
+    }
+
+    /// Records that only `confirmed` replicas have confirmed a write, and returns how long ago the
+    /// last of the others went missing, at the least.
+    fn note_shortfall(&mut self, confirmed: u64) -> Duration {
+        // After a gap, a replica may have come back and left again.
+        let is_same = |it: &Shortfall| it.confirmed <= confirmed && it.last_seen.age() < NEWS_DELAY;
+        let now = Time::now();
+        let since = self.shortfall.filter(is_same).map_or(now, |it| it.since);
+
+        self.shortfall = Some(Shortfall {
+            confirmed,
+            since,
+            last_seen: now,
+        });
+        since.age()
+    }
+}
+
 /// What one sentinel said when it last answered.
 #[derive(Default)]
 pub(super) struct LastReport {
     /// The time of the answer in nanoseconds, or 0 if there hasn't been one.
     at: AtomicU64,
     replicas: AtomicU64,
+    peers: AtomicU64,
 }
 
 impl LastReport {
@@ -33,6 +82,7 @@ impl LastReport {
         if let Vote::For(..) = report.vote {
             self.at.store(Time::now().as_nanos(), Ordering::Relaxed);
             self.replicas.store(report.replicas, Ordering::Relaxed);
+            self.peers.store(report.peers, Ordering::Relaxed);
         }
     }
 
@@ -50,9 +100,34 @@ impl Primary {
         counts.max().unwrap_or(0)
     }
 
+    /// Returns for how long the sentinels have to consent after a replica has gone missing.
+    pub(crate) fn consent_delay(&self) -> Duration {
+        let listed = self.service.sentinels.len() as u64;
+        let knows_more = |report: &LastReport| report.peers.load(Ordering::Relaxed) >= listed;
+        if self.service.reports.iter().any(knows_more) {
+            NEWS_DELAY
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    /// Fails if a failover may explain why only `confirmed` replicas have confirmed a write.
+    pub(crate) async fn ensure_undisputed(&self, panel: &mut Panel, confirmed: u64) -> Result<()> {
+        loop {
+            let waited = panel.note_shortfall(confirmed);
+            self.ask_for_consent(&mut panel.links).await?;
+
+            let left = self.consent_delay().saturating_sub(waited);
+            if left.is_zero() {
+                return Ok(());
+            }
+            tokio::time::sleep(left.min(PERIOD)).await;
+        }
+    }
+
     /// Fails unless a majority of the sentinels answers, and each answer names this primary and
-    /// shows no sign of a failover. `links` holds the connections for the next call to reuse.
-    pub(crate) async fn ensure_undisputed(&self, links: &mut Vec<Option<Link>>) -> Result<()> {
+    /// shows no sign of a failover.
+    async fn ask_for_consent(&self, links: &mut Vec<Option<Link>>) -> Result<()> {
         let service = &self.service;
         links.resize(service.sentinels.len(), None);
 

@@ -22,6 +22,8 @@ pub(super) struct Report {
     pub(super) vote: Vote,
     /// The number of replicas that the sentinel knows of.
     pub(super) replicas: u64,
+    /// The number of other sentinels that it knows of.
+    pub(super) peers: u64,
     /// Whether the sentinel suspects the primary that it votes for, or has begun to replace it.
     pub(super) is_in_question: bool,
 }
@@ -58,6 +60,7 @@ pub(super) async fn report(sentinel: &Link, service: &str) -> Result<Report, Red
         return Ok(Report {
             vote: Vote::Unknown,
             replicas: 0,
+            peers: 0,
             is_in_question: false,
         });
     }
@@ -70,6 +73,7 @@ pub(super) async fn report(sentinel: &Link, service: &str) -> Result<Report, Red
 
     Ok(Report {
         replicas: number_in(&state, "num-slaves"),
+        peers: number_in(&state, "num-other-sentinels"),
         is_in_question: is_in_question(&address, &state),
         vote: Vote::For(address, number_in(&state, "config-epoch")),
     })
