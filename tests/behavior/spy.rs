@@ -195,7 +195,7 @@ impl fmt::Debug for Spy {
 
 #[deny(clippy::missing_trait_methods)]
 impl Store for Spy {
-    harness::forward_store!(inner: check, connect, disconnect, capabilities, is_wrapper, ping, migrate);
+    harness::forward_store!(inner: check, connect, disconnect, capabilities, usable_capabilities, ping, migrate);
     harness::forward_store!(inner: status, list, list_results, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

@@ -54,7 +54,7 @@ struct Told {
 }
 
 impl Store for Told {
-    harness::forward_store!(memory: acquire, renew, check, connect, capabilities, is_wrapper);
+    harness::forward_store!(memory: acquire, renew, check, connect, capabilities, usable_capabilities);
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         happens("released");

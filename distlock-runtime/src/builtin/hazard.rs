@@ -8,7 +8,7 @@ use std::fmt;
 use super::ServerCheck;
 use crate::base::erased::boxed;
 pub(crate) use crate::store::is_loopback;
-use crate::store::{Cause, Finding, Lock, Reply, Severity, StoreError};
+use crate::store::{Cause, Finding, Lock, Reply, Severity, StoreError, Unsupported};
 
 /// A setting with which a server can forget that an attempt has started.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,6 +77,23 @@ impl fmt::Display for Hazard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}; {}", self.found, self.fix)
     }
+}
+
+/// The part of `Store::check` for a store that has hazards. Only the default `replace_result` checks
+/// a lock that starts an attempt, so a wrapper is about to bypass this store's own method.
+pub(crate) fn check_not_bypassed(lock: &Lock<'_>) -> Result<(), Unsupported> {
+    if !lock.starts_attempt {
+        return Ok(());
+    }
+
+    Err(Unsupported {
+        option: "store",
+        reason:
+            "this store wraps another store, but would skip that store's safety checks; return \
+                 the inner store's value from `Store::capabilities`, and forward \
+                 `Store::replace_result` to it"
+                .to_owned(),
+    })
 }
 
 /// Sends `write`. If the write starts an attempt, it is sent only if `check` finds no hazard.

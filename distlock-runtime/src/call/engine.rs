@@ -50,8 +50,6 @@ pub(crate) struct Engine {
     /// Identifies the engine within the process.
     pub(crate) number: u64,
     pub(crate) store: Arc<dyn Store>,
-    /// Whether `store` wraps another store.
-    is_wrapped: bool,
     /// The holder's display name.
     pub(crate) owner: Arc<str>,
     pub(crate) watchdog: Arc<Watchdog>,
@@ -105,7 +103,6 @@ impl Engine {
         Engine {
             number: NUMBER.fetch_add(1, Ordering::Relaxed),
             watchdog: Arc::new(Watchdog::start(store.clone(), admission)),
-            is_wrapped: store.is_wrapper(),
             store,
             owner: owner.into(),
             queues: Arc::default(),
@@ -146,12 +143,7 @@ impl Engine {
 
     /// Returns what this lock manager can rely on when it sends requests for `key` to its store.
     pub(crate) fn capabilities(&self, key: &str) -> Capabilities<'_> {
-        let capabilities = self.store.capabilities(key);
-        if self.is_wrapped {
-            capabilities.behind_wrapper()
-        } else {
-            capabilities
-        }
+        self.store.usable_capabilities(key)
     }
 
     /// Connects to the store from both the caller's runtime and the watchdog's runtime.

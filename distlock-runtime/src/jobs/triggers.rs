@@ -100,7 +100,7 @@ impl Announcements {
         }
 
         let batch = self.unwritten.lock().clone();
-        let max_bytes = self.locks.engine.capabilities("").longest_result;
+        let max_bytes = self.locks.engine.capabilities(TRIGGERS_KEY).longest_result;
         let append = |list: &mut List| {
             let entries = batch.iter().map(|(_, entry)| *entry);
             list.append(entries, max_bytes, Seconds::now());

@@ -178,8 +178,8 @@ use crate::base::erased::boxed;
 /// | [`wait`](Self::wait) | Callers poll instead of joining the store's queue |
 /// | Any other method | It fails and names the method, so the feature is unavailable |
 ///
-/// A wrapper around several stores must implement the methods in the second row, so that they reach
-/// all of its stores.
+/// A wrapper must implement `connect` and the methods in the second row if it has several inner
+/// stores, or if it only opens its inner store in `connect`. distlock can't find those stores itself.
 ///
 /// # Time
 ///
@@ -550,11 +550,18 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         }
     }
 
-    /// Returns whether this store gets its capabilities from another store. Don't override this
-    /// method: it has to be in the trait so that an `Arc` answers for the store inside it.
+    /// Returns the capabilities for `key`, without those that a wrapper can't inherit. A store may
+    /// be a wrapper for only some keys, or only after it has connected, so don't cache the answer.
+    ///
+    /// Don't override this method. It has to be in the trait so that an `Arc` answers for the store
+    /// inside it.
     #[doc(hidden)]
-    fn is_wrapper(&self) -> bool {
-        wrapped(self, "").is_some()
+    fn usable_capabilities(&self, key: &str) -> Capabilities<'_> {
+        let capabilities = self.capabilities(key);
+        match capabilities.wrapped_by::<Self>() {
+            Some(_) => capabilities.behind_wrapper(),
+            None => capabilities,
+        }
     }
 }
 

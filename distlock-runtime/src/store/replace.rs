@@ -65,6 +65,15 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
     lock: Lock<'_>,
     replacement: Replacement<'_>,
 ) -> Result<Option<String>, StoreError> {
+    // The caller may be a wrapper that claims to be standalone. Its inner store can object here if
+    // only its own `replace_result` starts an attempt safely.
+    if lock.starts_attempt
+        && let Err(unsupported) = store.check(&lock)
+        && unsupported.option == "store"
+    {
+        return Err(StoreError::permanent(unsupported.reason));
+    }
+
     let lock = Lock {
         replaces_result: true,
         ..lock

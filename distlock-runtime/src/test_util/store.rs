@@ -148,7 +148,8 @@ impl TestStore {
                 .memory_warning
                 .map(std::ptr::from_ref)
         };
-        !store.is_wrapper() && memory(store) == memory(self)
+        let is_unwrapped = store.usable_capabilities("").carries_marks;
+        is_unwrapped && memory(store) == memory(self)
     }
 
     /// Executes `request`. In `crash_at_each_await`, this adds a crash point before and after the

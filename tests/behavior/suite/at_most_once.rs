@@ -35,6 +35,7 @@ tests![
     lock_is_not_lost_on_a_slow_link(Results, Proxies, Clock),
     result_is_saved_after_the_lock_expires_even_if_a_retry_briefly_holds_the_lock(Results),
     a_wrapper_must_forward_replace_result(Results),
+    a_wrapper_cannot_skip_safety_checks_by_claiming_to_be_standalone(Results),
     at_most_once_works_on_a_store_that_does_not_implement_replace_result(Results),
     retrying_an_in_doubt_key_with_a_different_fingerprint_is_rejected(Results),
     a_late_cleanup_does_not_delete_the_in_progress_marker_of_a_newer_attempt(Results),
@@ -657,7 +658,12 @@ struct Wrapper {
 
 impl Store for Wrapper {
     harness::forward_store!(inner: acquire, renew, release, result);
-    harness::forward_store!(inner: check, connect, forget, status);
+    harness::forward_store!(inner: connect, forget, status);
+
+    // The inner store would reject the default `replace_result` if we forwarded this method.
+    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
+        Ok(())
+    }
 
     fn capabilities(&self, _: &str) -> Capabilities<'_> {
         Capabilities::standalone(self)
@@ -699,6 +705,37 @@ async fn a_wrapper_must_forward_replace_result(cx: &Context) {
     let error = charge(wrapped.lock("k"), must_not_run()).await.unwrap_err();
     let text = format!("{error:?}");
     assert!(text.contains("forward `replace_result`"), "{text}");
+    assert!(mark(cx).await.is_null());
+}
+
+async fn a_wrapper_cannot_skip_safety_checks_by_claiming_to_be_standalone(cx: &Context) {
+    #[derive(Debug)]
+    struct Mistaken(Arc<dyn Store>);
+
+    impl Store for Mistaken {
+        harness::forward_store!(0: acquire, renew, release);
+        harness::forward_store!(0: check, connect, result, forget, status);
+
+        fn capabilities(&self, _: &str) -> Capabilities<'_> {
+            Capabilities::standalone(self)
+        }
+    }
+
+    let url = cx.fixture.address("").map(|(url, _)| url);
+    let has_checks = ["redis", "postgres", "mysql", "file"]
+        .iter()
+        .any(|scheme| url.as_ref().is_some_and(|url| url.starts_with(scheme)));
+    if !has_checks {
+        return;
+    }
+
+    let builder = LockManager::builder().store(Mistaken(cx.manager().await.store()));
+    let wrapped = builder.command_timeout(LONG).build().await.unwrap();
+    let error = charge(wrapped.lock("k"), must_not_run()).await.unwrap_err();
+    let text = format!("{error:?}");
+    assert!(text.contains("`Store::capabilities`"), "{text}");
+    assert!(text.contains("`Store::replace_result`"), "{text}");
+    assert!(!error.is_transient(), "{text}");
     assert!(mark(cx).await.is_null());
 }
 

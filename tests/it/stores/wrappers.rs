@@ -1,5 +1,6 @@
 //! Tests stores that wrap another store, and leave out some of its methods.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -95,9 +96,123 @@ async fn a_wrapper_without_result_names_the_method() {
 
 #[test]
 fn an_arc_is_not_a_wrapper() {
+    let has_shortcuts = |store: &dyn Store| {
+        format!("{:?}", store.usable_capabilities("k")).contains("carries_marks: true")
+    };
+
     let erased: Arc<dyn Store> = Arc::new(MemoryStore::new());
-    assert!(!Arc::new(erased.clone()).is_wrapper());
-    assert!(Arc::new(Bare(erased)).is_wrapper());
+    assert!(has_shortcuts(&Arc::new(erased.clone())));
+    assert!(!has_shortcuts(&Arc::new(Bare(erased))));
+}
+
+/// When a [`Tenant`] knows its inner store.
+#[derive(Clone, Copy, Debug)]
+enum Knows {
+    Always,
+    /// Like a router, for which the empty key has no tenant.
+    ForRealKeys,
+    AfterConnecting,
+}
+
+/// A wrapper that adds a tenant's name to each key.
+#[derive(Debug)]
+struct Tenant {
+    inner: Arc<MemoryStore>,
+    knows: Knows,
+    is_connected: AtomicBool,
+}
+
+impl Tenant {
+    async fn manager(inner: &Arc<MemoryStore>, knows: Knows) -> LockManager {
+        let tenant = Tenant {
+            inner: inner.clone(),
+            knows,
+            is_connected: false.into(),
+        };
+        manager(tenant).await
+    }
+
+    /// The test has few requests, so leaking their keys is fine.
+    fn key(key: &str) -> &'static str {
+        format!("acme/{key}").leak()
+    }
+
+    fn lock(mut lock: Lock<'_>) -> Lock<'_> {
+        lock.key = Tenant::key(lock.key);
+        lock
+    }
+
+    fn locks<'a>(locks: &[Lock<'a>]) -> Vec<Lock<'a>> {
+        locks.iter().copied().map(Tenant::lock).collect()
+    }
+}
+
+impl Store for Tenant {
+    harness::forward_store!(inner: check);
+
+    fn capabilities(&self, key: &str) -> Capabilities<'_> {
+        let is_known = match self.knows {
+            Knows::Always => true,
+            Knows::ForRealKeys => !key.is_empty(),
+            Knows::AfterConnecting => self.is_connected.load(Ordering::SeqCst),
+        };
+        if is_known {
+            self.inner.capabilities(Tenant::key(key))
+        } else {
+            Capabilities::standalone(self)
+        }
+    }
+
+    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+        self.is_connected.store(true, Ordering::SeqCst);
+        self.inner.connect()
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(async move { self.inner.acquire(&Tenant::locks(locks)).await })
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Box::pin(async move { self.inner.renew(&Tenant::locks(locks), answer).await })
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Box::pin(async move { self.inner.release(&Tenant::locks(locks), answer).await })
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        self.inner.result(Tenant::lock(lock))
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        let lock = Tenant::lock(lock);
+        self.inner.replace_result(lock, old, new, keep)
+    }
+}
+
+/// A mark that traveled with the lock would be looked up without the tenant's name.
+#[tokio::test]
+async fn a_key_stays_in_doubt_however_late_a_wrapper_knows_its_inner_store() {
+    let once = |locks: &LockManager| locks.lock("k").wait(HOUR).idempotent(HOUR).at_most_once();
+
+    for knows in [Knows::ForRealKeys, Knows::AfterConnecting] {
+        let inner = Arc::new(MemoryStore::new());
+        let first = Tenant::manager(&inner, Knows::Always).await;
+        let timeout = async { Err::<(), _>(LockError::NotInstalled) };
+        let failed = once(&first).run(timeout).await;
+        assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
+
+        let second = Tenant::manager(&inner, knows).await;
+        let retry = once(&second).run(must_not_run()).await;
+        let is_in_doubt = matches!(retry, Err(LockError::InDoubt { .. }));
+        assert!(is_in_doubt, "{knows:?}: {retry:?}");
+    }
 }
 
 /// A custom store that records which of its methods are called, and whose locks are all reserved.

@@ -33,7 +33,7 @@ use super::setup::migrate::migrate;
 use crate::FencingToken;
 use crate::base::erased::boxed;
 use crate::base::task;
-use crate::builtin::hazard::write_unless_refused;
+use crate::builtin::hazard::{check_not_bypassed, write_unless_refused};
 use crate::builtin::wait::waiters;
 use crate::store::{
     Acquired, Answer, Boxed, Capabilities, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent,
@@ -55,7 +55,7 @@ impl Store for PostgresStore {
                 reason: "the key contains a NUL character, which PostgreSQL can't store".to_owned(),
             });
         }
-        Ok(())
+        check_not_bypassed(lock)
     }
 
     fn migrate(&self) -> Reply<'_, ()> {

@@ -25,7 +25,7 @@ use super::step::{Output, REVOKER, Rule, SWEEPER, Steps};
 use crate::base::erased::{boxed, join_all};
 use crate::base::task::{IoThread, spawn_with_output};
 use crate::builtin::Result;
-use crate::builtin::hazard::write_unless_refused;
+use crate::builtin::hazard::{check_not_bypassed, write_unless_refused};
 use crate::builtin::sweeping::WRITES_PER_PAGE;
 use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::builtin::wait::pace::waiter_timeout;
@@ -350,8 +350,8 @@ impl<B: Backend> fmt::Debug for RecordStore<B> {
 }
 
 impl<B: Backend> Store for RecordStore<B> {
-    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
-        Ok(())
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        check_not_bypassed(lock)
     }
 
     fn connect(&self) -> Reply<'_, ()> {

@@ -32,7 +32,9 @@ macro_rules! forward_store {
     };
     // A wrapper that passes on every request unchanged can forward this hidden method. distlock then
     // sends it the same requests as it would send to the inner store.
-    (@is_wrapper $inner:tt) => { fn is_wrapper(&self) -> bool { self.$inner.is_wrapper() } };
+    (@usable_capabilities $inner:tt) => {
+        fn usable_capabilities(&self, key: &str) -> distlock::store::Capabilities<'_> { self.$inner.usable_capabilities(key) }
+    };
     (@ping $inner:tt) => {
         fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> { self.$inner.ping(lock) }
     };

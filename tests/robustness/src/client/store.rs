@@ -172,7 +172,7 @@ impl ClientStore {
 )]
 impl Store for ClientStore {
     harness::forward_store!(store: result);
-    harness::forward_store!(store: check, connect, disconnect, capabilities, is_wrapper, ping, migrate);
+    harness::forward_store!(store: check, connect, disconnect, capabilities, usable_capabilities, ping, migrate);
     harness::forward_store!(store: fencing_token, forget, status, list, list_results, revoke_token, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

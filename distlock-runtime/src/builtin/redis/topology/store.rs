@@ -20,6 +20,7 @@ use super::server::Servers;
 use crate::FencingToken;
 use crate::base::erased::{boxed, join_all};
 use crate::builtin::Result;
+use crate::builtin::hazard::check_not_bypassed;
 use crate::builtin::redis::operations::acquire::AcquireKind;
 use crate::builtin::redis::operations::unanswered::Unanswered;
 use crate::builtin::redis::protocol::errors::is_cross_slot;
@@ -273,6 +274,7 @@ impl<S: Servers> RedisStore<S> {
 
 impl<S: Servers> Store for RedisStore<S> {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        check_not_bypassed(lock)?;
         self.setup.identity.check(lock)
     }
 
