@@ -32,7 +32,6 @@ pub(crate) fn option(option: &str) -> &str {
         "command_timeout" => "--timeout",
         "keep_doubt" => "--keep-doubt",
         "mode" => "--read",
-        "prefix" => "--store-prefix",
         "replica_acks" => "--replica-acks",
         "root_certificates" => "--cacert",
         "start_within" => "--start-within",

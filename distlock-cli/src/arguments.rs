@@ -287,7 +287,8 @@ pub(crate) struct Forget {
     /// Clear the key only if the in-doubt attempt has this token, which `distlock show` prints
     #[arg(long, requires = "in_doubt", value_parser = name)]
     pub(crate) token: Option<String>,
-    /// Clear the key even if the attempt's `settle` time hasn't passed yet
+    /// Clear an in-doubt key even if the attempt's `settle` time hasn't passed yet. Requires
+    /// --in-doubt. To delete a saved result, leave out both flags
     #[arg(long, requires = "in_doubt")]
     pub(crate) force: bool,
 }
@@ -333,8 +334,8 @@ pub(crate) struct Run {
     )]
     pub(crate) idempotent: Option<Duration>,
     /// After a crash or failure, don't run the command again until you run `distlock resolve` or
-    /// `distlock forget`, or until the --keep-doubt time has passed. Requires --idempotent. Pass
-    /// this flag on every run, because a run without it ignores earlier failures
+    /// `distlock forget --in-doubt`, or until the --keep-doubt time has passed. Requires
+    /// --idempotent. Pass this flag on every run, because a run without it ignores earlier failures
     #[arg(long, requires = "idempotent")]
     pub(crate) at_most_once: bool,
     /// How long the key stays in doubt after a crash or failure, up to 365d. After this time, the

@@ -194,6 +194,14 @@ impl From<LockError> for Failure {
 /// for a shell.
 fn describe(error: &LockError) -> String {
     match error {
+        LockError::InvalidOption {
+            option: "prefix",
+            reason,
+            ..
+        } => printable(&format!(
+            "the prefix (`--store-prefix`, `DISTLOCK_STORE_PREFIX` or `?prefix=`) can't be used: \
+             {reason}"
+        )),
         LockError::InvalidOption { option, reason, .. } => {
             let option = advice::option(option);
             printable(&format!("option `{option}` can't be used: {reason}"))

@@ -142,8 +142,10 @@ impl StoreConfig {
             return Err(invalid(
                 "prefix",
                 "the prefix is empty or `lock:`, and neither selects this store's default; remove \
-                 the setting to keep the data that is stored without it, or add `?prefix=lock:` \
-                 to the URL if you want that name",
+                 the setting everywhere (the builder or flag, the configuration file and \
+                 `DISTLOCK_STORE_PREFIX`) to keep the data that is stored without it, because \
+                 one place can hide another prefix. If you want the name `lock:`, add \
+                 `?prefix=lock:` to the URL",
             ));
         }
         Ok(self.prefix())

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use super::net::url::Url;
 use crate::types::error::{LockError, invalid};
@@ -29,11 +29,10 @@ pub(super) fn check_url(url: &str) -> Result<(), LockError> {
         ));
     }
 
-    let is_login_clear = match url.credentials.unwrap_or_default() {
+    let (login, start_of_path) = match url.credentials.unwrap_or_default() {
         // This isn't a login, but the start of a path that contains an `@`.
-        path if path.starts_with('/') => !path.contains('='),
-        // In `host,password=a@b`, the end of the password would be taken for the host.
-        login => !settings_inside(login).any(is_password),
+        path if path.starts_with('/') => ("", path),
+        login => (login, ""),
     };
 
     let is_parameter_clear = |parameter: &str| {
@@ -50,16 +49,26 @@ pub(super) fn check_url(url: &str) -> Result<(), LockError> {
     };
 
     let (query, _) = url.query_and_service();
-    if is_login_clear && !url.location.contains('=') && query.split('&').all(is_parameter_clear) {
+    let mut parameters = query.split('&').filter(|parameter| !parameter.is_empty());
+
+    // In `host,password=a@b`, the end of the password would be taken for the host.
+    let part = if settings_inside(login).any(is_password) {
+        "the login (the part before the `@`)".to_owned()
+    } else if start_of_path.contains('=') || url.location.contains('=') {
+        "the host or path".to_owned()
+    } else if let Some(index) = parameters.position(|parameter| !is_parameter_clear(parameter)) {
+        format!("parameter number {}", index + 1)
+    } else {
         return Ok(());
-    }
-    Err(invalid(
-        "url",
-        "the URL has an `=` that doesn't follow the name of a parameter. If it belongs to a \
-         setting, use `?` before the first setting and a plain `&` before each of the others. If \
-         it is part of a value, or if a program has already stored data with this URL, write the \
-         `=` as `%3D`, which opens the same data",
-    ))
+    };
+
+    let reason = format!(
+        "the URL has an extra `=` in {part}. If it belongs to a separate setting, use `?` before \
+         the first setting and a plain `&` before each of the others. If it is part of a value, or \
+         if a program has already stored data with this URL, write the extra `=` as `%3D`, which \
+         opens the same data. Don't encode the `=` that follows a parameter's name"
+    );
+    Err(invalid("url", reason))
 }
 
 /// Returns the name of each `name=` that follows a separator in `value`. The `=` characters at the
@@ -90,7 +99,7 @@ pub(super) fn check_names(url: &str) -> Result<(), LockError> {
         // In a Sentinel URL, the service name follows the `#`.
         let value = parameter.value.split('#').next().unwrap_or_default();
         if let name @ ("prefix" | "schema") = parameter.name {
-            check_name(value, "")
+            check_name(value, None)
                 .map_err(|why| invalid("url", format!("the `{name}` parameter {why}")))?;
         }
     }
@@ -100,31 +109,46 @@ pub(super) fn check_names(url: &str) -> Result<(), LockError> {
 /// Checks the path of a URL with [`check_name`].
 #[cfg(any(feature = "file", feature = "zookeeper"))]
 pub(super) fn check_path(path: &str) -> Result<(), LockError> {
-    check_name(path, "").map_err(|why| invalid("url", format!("the path {why}")))
+    check_name(path, None).map_err(|why| invalid("url", format!("the path {why}")))
 }
 
 /// Checks a prefix or a schema from a variable or a file with [`check_name`]. `parameter` is its
 /// name in a URL, which is the only place where percent-encoding is decoded.
 pub(crate) fn check_setting(parameter: &str, text: &str) -> Result<(), String> {
-    let first = format!("move it to `?{parameter}=` in the URL, percent-encoded, and ");
-    check_name(text, &first).map_err(|why| format!("the value {why}"))
+    check_name(text, Some(parameter)).map_err(|why| format!("the value {why}"))
 }
 
 /// Rejects a name with a character that its author probably didn't see or didn't expect there.
 /// Processes that have the intended name wouldn't share any locks with this one.
 ///
-/// `first` is what the user must do before the character can be percent-encoded.
-fn check_name(text: &str, first: &str) -> Result<(), String> {
+/// If the name is a setting outside the URL, `parameter` is that setting's name in a URL.
+fn check_name(text: &str, parameter: Option<&str>) -> Result<(), String> {
     let Some(stray) = stray_character(text) else {
         return Ok(());
     };
 
     let stray = stray.to_string();
     let encoded = utf8_percent_encode(&stray, NON_ALPHANUMERIC);
+    let fix = match parameter {
+        // A setting isn't decoded, so every `%` in it is part of the name.
+        Some(parameter) => format!(
+            "move it to `?{parameter}=` in the URL and percent-encode it once, so that every \
+             {stray:?} becomes `{encoded}`"
+        ),
+        // The other `%` signs already encode something, so encoding them would change the name.
+        None if stray == "%" && percent_decode_str(text).decode_utf8().is_ok() => {
+            "write `%25` for each `%` that isn't followed by two hex digits, and leave the others \
+             as they are"
+                .to_owned()
+        }
+        // The `%DB` in `%DB_NAME%` decodes to invalid UTF-8, so it can only be meant literally.
+        None => format!("write every {stray:?} as `{encoded}`"),
+    };
+
     Err(format!(
         "has {stray:?} where it may be a stray character or part of an unexpanded variable, so \
          this process might not share locks with the others. Correct the name or, if your data is \
-         already stored under this exact name, {first}write {stray:?} as `{encoded}`"
+         already stored under this exact name, {fix}"
     ))
 }
 

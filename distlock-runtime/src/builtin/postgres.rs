@@ -78,7 +78,9 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         return Err(invalid(
             "url",
             "on PostgreSQL, `prefix` is the name of the schema, but `schema` is set to a \
-             different name; remove either `prefix` or `schema`",
+             different name; remove the one that doesn't hold your data. If a program has already \
+             stored data with both, keep `schema`, and remove the prefix everywhere (the URL, the \
+             builder or flag, the configuration file and `DISTLOCK_STORE_PREFIX`)",
         ));
     }
     let schema = chosen.unwrap_or("public");

@@ -90,7 +90,9 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
             return Err(invalid(
                 "url",
                 "the URL has a path and a prefix is set too, but both name ZooKeeper's root node; \
-                 remove one of them",
+                 remove the one that doesn't hold your data. If a program has already stored data \
+                 with both, keep the path, and remove the prefix everywhere (the URL, the builder \
+                 or flag, the configuration file and `DISTLOCK_STORE_PREFIX`)",
             ));
         }
     };

@@ -35,7 +35,10 @@ const URLS: &[(&str, Outcome)] = &[
     ("redis://h?prefix='a:'&timeout=5", Fails("`%27`")),
     ("redis://h?prefix=“a:”", Fails("`%E2%80%9C`")),
     ("redis://h?prefix=${APP}:", Fails("`%24`")),
-    ("redis://h?prefix=%DB_NAME%:", Fails("`%25`")),
+    ("redis://h?prefix=%DB_NAME%:", Fails("as `%25`")),
+    ("redis://h?prefix=a%3A50%", Fails("`%25` for each `%` that isn't followed by two hex")),
+    ("redis://h?prefix=a%3A50%25", Prefix("a:50%")),
+    ("file:///srv/my%20app/100%", Fails("`%25` for each `%` that isn't followed by two hex")),
     ("postgres://h?schema={{app}}", Fails("`%7B`")),
     ("zookeeper://h/$(APP)", Fails("`%24`")),
     ("file:///srv/locks\r?prefix=a:", Fails("`%0D`")),
@@ -66,6 +69,11 @@ const URLS: &[(&str, Outcome)] = &[
     ("zookeeper://h/shop;password=zq", EQUALS),
     ("kubernetes://shop?token_file=a;token=zq", EQUALS),
     ("file:///srv/a&prefix=anna@example.com", EQUALS),
+    // The error says where the `=` is.
+    ("redis://h,password=zq@zq", Fails("in the login")),
+    ("redis://u:zq@h/0;password=zq", Fails("in the host or path")),
+    ("file:///srv/a=b@c", Fails("in the host or path")),
+    ("redis://h?timeout=5&prefix=zq=zq", Fails("in parameter number 2")),
     // Other forms.
     ("file:///srv/locks&?prefix=a:", Fails("`%26`")),
     ("redis://h?Prefix=a:", Fails("`Prefix` is not supported")),
@@ -96,6 +104,12 @@ fn a_url_is_either_understood_or_rejected_with_its_fix() {
             }
         }
     }
+}
+
+#[test]
+fn every_percent_sign_of_a_setting_must_be_encoded() {
+    let error = super::check_setting("prefix", "a%3A50%").unwrap_err();
+    assert!(error.contains("every \"%\" becomes `%25`"), "{error}");
 }
 
 #[test]
