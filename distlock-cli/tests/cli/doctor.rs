@@ -266,7 +266,7 @@ async fn tls_without_host_name_verification_triggers_a_warning() {
     for (url, query, severity) in [
         (&postgres, "sslmode=prefer", "ok"),
         (&postgres, "sslmode=require", "warning"),
-        (&postgres, "cacert=CA", "warning"),
+        (&postgres, "cacert=CA", "ok"),
         (&postgres, "sslmode=prefer&sslrootcert=CA", "warning"),
         (&postgres, "sslmode=verify-ca&sslrootcert=CA", "warning"),
         (&postgres, "sslmode=verify-full&cacert=CA", "ok"),

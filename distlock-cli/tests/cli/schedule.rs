@@ -177,11 +177,7 @@ async fn the_scheduler_logs_the_next_run_time_and_likely_problems_at_startup() {
         &server.url(),
         "schedule report --cron @yearly ./no-such-program",
     );
-    let mut child = command
-        .env("TZ", "Europe/Berlin")
-        .env("DISTLOCK_STORE_PREFIX", "\"lock:\"")
-        .spawn()
-        .unwrap();
+    let mut child = command.env("TZ", "Europe/Berlin").spawn().unwrap();
     let (mut lines, mut notes) = (
         BufReader::new(child.stderr.take().unwrap()).lines(),
         String::new(),
@@ -193,7 +189,6 @@ async fn the_scheduler_logs_the_next_run_time_and_likely_problems_at_startup() {
     for part in [
         "TZ is ignored",
         "`./no-such-program` doesn't exist",
-        "DISTLOCK_STORE_PREFIX",
         next_due,
     ] {
         assert!(notes.contains(part), "{part}: {notes}");

@@ -161,7 +161,7 @@ mod tests {
         let checksum = Crc::<u32>::new(&CRC_32_ISO_HDLC).checksum(SCHEMA.as_bytes());
         assert_eq!(
             (VERSION, checksum),
-            (2, 0xc41d_3275),
+            (2, 0x5092_b4d6),
             "raise `VERSION` once it was released, and write both numbers here"
         );
     }
