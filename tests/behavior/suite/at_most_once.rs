@@ -101,14 +101,21 @@ pub(super) async fn mark(cx: &Context) -> serde_json::Value {
         .unwrap_or_default()
 }
 
-/// Asserts that the in-progress marker for `k` is gone. If the marker and the result are on
-/// different shards, the marker may instead remain until the result expires.
+/// Asserts that the in-progress marker for `k` is gone, unless a failover could preserve its deletion
+/// but lose the result. In that case, the marker remains until the result expires.
 pub(super) async fn assert_mark_ends_with_result(cx: &Context, case: &str) {
     let mark = mark(cx).await;
     let store = cx.other.store();
-    if store.capabilities("k").shard() == store.capabilities("k%distlock.mark").shard() {
+    let is_on_one_shard =
+        store.capabilities("k").shard() == store.capabilities("k%distlock.mark").shard();
+    let url = cx.fixture.address(&cx.namespace).unwrap_or_default().0;
+    let may_fail_over = url.contains("sentinel://") || url.contains("cluster://");
+
+    // If Redis can fail over, only the request that saves the result may delete the marker.
+    if is_on_one_shard && (!may_fail_over || mark.is_null()) {
         return assert!(mark.is_null(), "{case}: {mark}");
     }
+
     let keep = Duration::from_millis(mark["keep"].as_u64().unwrap());
     assert!(KEEP / 2 < keep && keep < KEEP, "{case}: {mark}");
 }

@@ -189,31 +189,21 @@ pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
     );
 }
 
-/// If the in-progress marker is on a different shard than the result, it is kept even after the
-/// call succeeds. If a failover then loses the result, the marker is the only thing that stops the
-/// work from being repeated.
+/// In a cluster, the in-progress marker is kept even after the call succeeds, whichever node it is
+/// on. If a failover then loses the result, the marker is the only thing that stops the work from
+/// being repeated.
 #[tokio::test]
 async fn a_key_is_in_doubt_if_a_failover_loses_its_result() {
     let cluster = Cluster::start(3, 0).await;
     let locks = connect(&cluster.url()).await;
-    let mut apart = 0;
+    let mut together = 0;
     for key in cluster.keys_at(0, 12).await {
         let request = once(locks.lock(&key)).keep_doubt(1_000 * LONG);
         request.run(async { Ok(1) }).await.unwrap();
         if cluster.home(&format!("{key}%25distlock.mark")).await == 0 {
-            let mark = format!("{key}%distlock.mark");
-            let mark = locks
-                .store()
-                .status(Lock::new(&mark, "", LONG))
-                .await
-                .unwrap();
-            assert!(
-                mark.result.is_none(),
-                "on the result's shard, a mark is deleted"
-            );
-            continue;
+            together += 1;
         }
-        apart += 1;
+
         assert_mark_is_harmless(&locks, &key).await;
         assert!(
             locks
@@ -227,7 +217,10 @@ async fn a_key_is_in_doubt_if_a_failover_loses_its_result() {
         assert!(locks.resolve(&key, &1).await.unwrap());
         assert_mark_is_harmless(&locks, &key).await;
     }
-    assert!(apart > 0, "all marks are on the node of their locks");
+    assert!(
+        (1..12).contains(&together),
+        "{together} of 12 marks are on the node of their lock, so one case is untested"
+    );
 }
 
 /// The default `Store::replace_result` locks an in-progress marker's key while it updates the marker.
