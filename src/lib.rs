@@ -66,7 +66,7 @@
 //! # mod shop {
 //! #     pub(super) async fn email_invoice(_: u64) -> Result<(), super::MailError> { Ok(()) }
 //! # }
-//! #[distlock::once(key = "invoice:<order>")]
+//! #[distlock::once(key = "invoice:<order>", idempotent = "30d")]
 //! async fn send_invoice(order: u64) -> Result<(), MailError> {
 //!     shop::email_invoice(order).await
 //! }

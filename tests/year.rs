@@ -28,6 +28,7 @@ const MAX_GROWTH_BYTES: i64 = 16_000;
 #[once(
     key = "order:<id>", manager = locks, skip(times_out), settle = "20s",
     recover = ready(Ok::<_, LockError>(None)),
+    idempotent = "24h"
 )]
 async fn pay(locks: LockManager, id: u32, cents: u32, times_out: bool) -> Result<u32, LockError> {
     sleep(SECOND).await;

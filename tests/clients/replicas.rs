@@ -21,7 +21,7 @@ async fn ping(api: String) -> Result<(), Error> {
     Ok(())
 }
 
-#[distlock::once(key = "invoice:<id>")]
+#[distlock::once(key = "invoice:<id>", idempotent = "24h")]
 async fn send_invoice(api: String, id: u64) -> Result<Reply, Error> {
     work(format!("{api}invoice/{id}")).await
 }

@@ -61,7 +61,7 @@ async fn take_orders(provider: PathBuf) {
     }
 }
 
-#[once(key = "keyless:<order>", wait = "6s", recover = find_charge(charge.clone()), settle = "2s")]
+#[once(key = "keyless:<order>", wait = "6s", recover = find_charge(charge.clone()), settle = "2s", idempotent = "24h")]
 async fn pay_without_key(order: u128, charge: PathBuf) -> Result<(), LockError> {
     emit("charge", &order.to_string());
     if let Err(error) = std::fs::write(charge, "") {

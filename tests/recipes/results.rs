@@ -97,7 +97,7 @@ mod searchable_payments {
         assert_eq!(effects("charge").len(), 2);
     }
 
-    #[distlock::once(key = "order:<order>:refund")]
+    #[distlock::once(key = "order:<order>:refund", idempotent = "24h")]
     async fn refund(order: u64) -> Result<(), LockError> {
         Ok(())
     }
@@ -123,7 +123,7 @@ mod replays {
 
     sample!("idempotency-1");
 
-    #[distlock::once(key = "draw:<id>")]
+    #[distlock::once(key = "draw:<id>", idempotent = "24h")]
     async fn draw(id: u64) -> Result<usize, LockError> {
         record("draw");
         Ok(effects("draw").len())

@@ -164,7 +164,7 @@ async fn save(id: u64) -> Result<u64, LockError> {
 
 /// Simulates a payment. `cents` isn't part of the key, so distlock has to compute a fingerprint of
 /// it on each call, as it would for a real payment.
-#[distlock::once(key = "order:<id>")]
+#[distlock::once(key = "order:<id>", idempotent = "24h")]
 async fn pay(id: u64, cents: u64) -> Result<u64, LockError> {
     Ok(id ^ cents)
 }
@@ -195,7 +195,7 @@ async fn held(id: usize, stay: Stay) -> Result<(), LockError> {
     Ok(())
 }
 
-#[distlock::once(key = "held:<id>", ttl = "3s", skip(stay))]
+#[distlock::once(key = "held:<id>", ttl = "3s", skip(stay), idempotent = "24h")]
 async fn held_with_mark(id: u64, stay: Stay) -> Result<(), LockError> {
     stay.until_the_end().await;
     Ok(())

@@ -62,7 +62,7 @@ impl Lease {
     /// # async fn search_tickets(_: u64) -> Result<Option<String>, LockError> { Ok(None) }
     ///
     /// #[once(
-    ///     key = "ticket:<alert>", lease = lease,
+    ///     key = "ticket:<alert>", idempotent = "30d", lease = lease,
     ///     recover = find_ticket(alert, &lease), settle = "2m",
     /// )]
     /// async fn open_ticket(alert: u64) -> Result<String, LockError> {

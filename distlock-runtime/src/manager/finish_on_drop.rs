@@ -44,7 +44,7 @@ use crate::call::Started;
 /// use std::time::Duration;
 /// use tokio::time::{sleep, timeout};
 ///
-/// #[once(key = "order:<id>")]
+/// #[once(key = "order:<id>", idempotent = "30d")]
 /// async fn ship(id: &str) -> Result<u32, LockError> {
 ///     sleep(Duration::from_millis(50)).await;
 ///     Ok(7)

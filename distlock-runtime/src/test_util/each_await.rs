@@ -66,7 +66,10 @@ const SOCKET_ADVICE: &str = "\nTokio's paused clock jumped forward while the sce
 /// use distlock::{LockError, LockManager, once};
 /// use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 ///
-/// #[once(key = "order:<id>", skip(parcels), recover = find_parcel(parcels), settle = "2m")]
+/// #[once(
+///     key = "order:<id>", idempotent = "30d", skip(parcels),
+///     recover = find_parcel(parcels), settle = "2m",
+/// )]
 /// async fn ship(id: u64, parcels: &AtomicU32) -> Result<(), LockError> {
 ///     parcels.fetch_add(1, Relaxed);
 ///     tokio::task::yield_now().await;

@@ -8,7 +8,7 @@ pub(crate) async fn run(app: App) -> Result<Reply, Error> {
     borrowing(&app).await
 }
 
-#[distlock::once(key = "k", global, manager = app.locks, skip(app))]
+#[distlock::once(key = "k", global, manager = app.locks, skip(app), idempotent = "24h")]
 async fn borrowing(app: &App) -> Result<Reply, Error> {
     work(app.api.clone()).await
 }

@@ -3,7 +3,7 @@
 use crate::app::App;
 use crate::body::{Error, Reply, work};
 
-#[distlock::once(key = "k", global, manager = app.locks, skip(app), recover = find(app.api.clone()), settle = "1m", or_else = |error| Err(error.into()))]
+#[distlock::once(key = "k", global, manager = app.locks, skip(app), recover = find(app.api.clone()), settle = "1m", or_else = |error| Err(error.into()), idempotent = "24h")]
 pub(crate) async fn run(app: App) -> Result<Reply, Error> {
     work(app.api).await
 }

@@ -3,7 +3,7 @@
 use crate::app::App;
 use crate::body::{Error, Reply, work};
 
-#[distlock::once(key = "k", global, manager = app.locks, skip(app))]
+#[distlock::once(key = "k", global, manager = app.locks, skip(app), idempotent = "24h")]
 #[distlock::distributed_lock(key = "lower", global, manager = app.locks)]
 pub(crate) async fn run(app: App) -> Result<Reply, Error> {
     work(app.api).await

@@ -16,7 +16,7 @@ use crate::events::{capture_logs, logs_containing};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
-#[once(key = "private-order:<id>")]
+#[once(key = "private-order:<id>", idempotent = "24h")]
 async fn pay(id: u64, cents: u64) -> Result<u64, AnyError> {
     if cents == 0 {
         Err("no answer".into())
@@ -25,7 +25,7 @@ async fn pay(id: u64, cents: u64) -> Result<u64, AnyError> {
     }
 }
 
-#[once(key = "private-order:<id>")]
+#[once(key = "private-order:<id>", idempotent = "24h")]
 async fn moved_pay(id: u64, cents: u64) -> Result<u64, AnyError> {
     Ok(cents)
 }

@@ -29,7 +29,7 @@ async fn start() -> (TestStore, LockManager, Charges) {
 
 /// Charges after one second, and returns the number of charges. An amount of zero simulates a
 /// timeout.
-#[once(key = "order:<id>", skip(charges))]
+#[once(key = "order:<id>", skip(charges), idempotent = "24h")]
 async fn pay(charges: Charges, id: u64, cents: u64) -> Result<u32, LockError> {
     sleep(SECOND).await;
     let count = charges.fetch_add(1, Ordering::Relaxed) + 1;
@@ -77,11 +77,15 @@ async fn the_work_continues_when_its_caller_is_cancelled() {
 
 #[tokio::test(start_paused = true)]
 async fn a_moved_function_can_replay_its_results_by_using_the_suggested_name() {
-    #[once(key = "order:<id>")]
+    #[once(key = "order:<id>", idempotent = "24h")]
     async fn refund(id: u64, cents: u64) -> Result<u32, LockError> {
         panic!("the refund has run under the key of the charge")
     }
-    #[once(key = "order:<id>", name = "it::idempotency::once::pay")]
+    #[once(
+        key = "order:<id>",
+        name = "it::idempotency::once::pay",
+        idempotent = "24h"
+    )]
     async fn moved(id: u64, cents: u64) -> Result<u32, LockError> {
         panic!("the moved function has run again")
     }
@@ -102,7 +106,7 @@ async fn a_moved_function_can_replay_its_results_by_using_the_suggested_name() {
 /// through a lock manager whose default `ttl` is just as long.
 #[tokio::test(start_paused = true)]
 async fn the_first_retry_after_a_crash_waits_for_the_old_lock_to_expire() {
-    #[once(key = "order", global, recover = std::future::ready(Ok::<_, LockError>(None)), settle = "1m")]
+    #[once(key = "order", global, recover = std::future::ready(Ok::<_, LockError>(None)), settle = "1m", idempotent = "24h")]
     async fn pay() -> Result<u32, LockError> {
         Ok(7)
     }
@@ -121,7 +125,7 @@ async fn the_first_retry_after_a_crash_waits_for_the_old_lock_to_expire() {
 async fn once_is_compatible_with_the_equivalent_distributed_lock_attribute() {
     macro_rules! pair {
         ($key:literal, ($($parameter:ident),*), $($fingerprint:tt)*) => {{
-            #[once(key = $key, name = $key)]
+            #[once(key = $key, name = $key, idempotent = "24h")]
             async fn short(id: u64, $($parameter: u64),*) -> Result<u64, LockError> {
                 (id > 0).then_some(1).ok_or(LockError::NotInstalled)
             }
@@ -152,7 +156,7 @@ async fn once_is_compatible_with_the_equivalent_distributed_lock_attribute() {
 
 #[test]
 fn parameters_are_compared_unless_skipped_or_fully_included_in_the_key() {
-    #[once(key = "<order.0>:{note:.1}", blocking, manager = locks, skip(request))]
+    #[once(key = "<order.0>:{note:.1}", blocking, manager = locks, skip(request), idempotent = "24h")]
     fn pay(
         locks: &LockManager,
         order: (u8, u8),

@@ -14,15 +14,15 @@ fn warnings(text: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn a_duplicate_name_option_logs_one_warning_even_across_processes() {
-    #[once(key = "order:<id>", name = "copied")]
+    #[once(key = "order:<id>", name = "copied", idempotent = "24h")]
     async fn charge(id: u64) -> Result<u8, LockError> {
         Ok(1)
     }
-    #[once(key = "order:<id>", name = "copied")]
+    #[once(key = "order:<id>", name = "copied", idempotent = "24h")]
     async fn refund(id: u64) -> Result<u8, LockError> {
         Ok(2)
     }
-    #[once(key = "order:<id>", name = "copied")]
+    #[once(key = "order:<id>", name = "copied", idempotent = "24h")]
     async fn elsewhere(id: u64) -> Result<u8, LockError> {
         Ok(3)
     }
@@ -49,7 +49,7 @@ async fn a_duplicate_name_option_logs_one_warning_even_across_processes() {
 
 #[tokio::test]
 async fn sharing_keys_between_idempotent_and_at_most_once_functions_warns_once() {
-    #[once(key = "invoice:<id>")]
+    #[once(key = "invoice:<id>", idempotent = "24h")]
     async fn marked(id: u64) -> Result<(), LockError> {
         Ok(())
     }

@@ -38,7 +38,7 @@ macro_rules! causes_are_included {
                 Err($error)
             }
 
-            #[once(key = "order:<id>")]
+            #[once(key = "order:<id>", idempotent = "24h")]
             async fn pay(id: u32) -> Result<(), $kind> {
                 Err($error)
             }

@@ -56,7 +56,7 @@ fn check_and_add_secrets(server: &Server) {
 
 #[tokio::test]
 async fn a_mark_neither_stores_nor_shows_the_secrets_in_a_url() {
-    #[once(key = "order:<id>")]
+    #[once(key = "order:<id>", idempotent = "24h")]
     async fn pay(id: u32) -> anyhow::Result<()> {
         fail_to_charge().await
     }

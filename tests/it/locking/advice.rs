@@ -206,7 +206,7 @@ async fn max_hold_on_a_reentrant_call_logs_a_warning_unless_its_caller_also_sets
 async fn combining_the_once_attribute_with_a_semaphore_limits_concurrency_without_repeating_work() {
     static CHARGES: AtomicU32 = AtomicU32::new(0);
 
-    #[once(key = "order:<id>")]
+    #[once(key = "order:<id>", idempotent = "24h")]
     #[distributed_lock(key = "provider", global, wait = "30s", permits = 2)]
     async fn pay(id: u32) -> Result<u32, LockError> {
         CHARGES.fetch_add(1, Ordering::Relaxed);

@@ -20,7 +20,7 @@ const OF_PROGRAM: &str = "the program goes on";
 const OF_INTERRUPTION: &str = "the Tokio runtime shut down";
 const END: &str = "the end of the log";
 
-#[once(key = "order", global, skip(body))]
+#[once(key = "order", global, skip(body), idempotent = "24h")]
 async fn pay(body: &Body) -> Result<(), LockError> {
     body.clone().future(Ok::<_, LockError>(())).await?;
     info!("{OF_REQUEST}");

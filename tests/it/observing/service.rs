@@ -17,7 +17,7 @@ use tracing_subscriber::prelude::*;
 
 use crate::calls::keep_callsites_enabled;
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 async fn pay(id: u64) -> Result<(), LockError> {
     tokio::task::yield_now().await;
     Span::current().record("user", "ada");

@@ -54,7 +54,7 @@ async fn unsavable() -> Result<f64, LockError> {
     Ok(f64::NAN)
 }
 
-#[once(key = "order", on_drop = cancel)]
+#[once(key = "order", on_drop = cancel, idempotent = "24h")]
 async fn endless_payment() -> Result<(), LockError> {
     std::future::pending().await
 }

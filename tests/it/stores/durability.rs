@@ -16,7 +16,7 @@ use crate::calls::{FOREVER, lock_and_release};
 use crate::events::logs_containing;
 use crate::fixture::{builder, connect};
 
-#[once(key = "order:<id>", manager = locks)]
+#[once(key = "order:<id>", manager = locks, idempotent = "24h")]
 async fn charge(locks: &LockManager, id: u64, has_run: &AtomicBool) -> Result<u64, LockError> {
     has_run.store(true, Ordering::Relaxed);
     Ok(id)

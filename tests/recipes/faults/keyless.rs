@@ -123,7 +123,7 @@ async fn assert_at_most_one_charge() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[once(key = "order:<order>", recover = find_recent_charge(order, &lease), settle = "2m", lease = lease)]
+#[once(key = "order:<order>", recover = find_recent_charge(order, &lease), settle = "2m", lease = lease, idempotent = "24h")]
 async fn pay_with_time_filter(order: u64) -> anyhow::Result<String> {
     lease.ensure_held()?;
     Ok(shop::charge(order, 1200, "good").await?)
@@ -162,7 +162,7 @@ async fn an_order_is_left_in_doubt_only_if_it_may_have_been_charged() {
 
 #[tokio::test]
 async fn the_job_recovers_in_doubt_payments_but_ignores_unrelated_keys() {
-    #[once(key = "order:<order>:refund")]
+    #[once(key = "order:<order>:refund", idempotent = "24h")]
     async fn refund(order: u64) -> Result<(), PayError> {
         Err(PayError::Lookup)
     }

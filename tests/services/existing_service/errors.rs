@@ -21,7 +21,7 @@ macro_rules! works_everywhere {
                 Ok(id)
             }
 
-            #[once(key = "once:<id>", retry = 0, on_drop = $on_drop, or_else = $or_else)]
+            #[once(key = "once:<id>", retry = 0, on_drop = $on_drop, or_else = $or_else, idempotent = "24h")]
             async fn single(id: u32) -> Result<u32, $error> {
                 Ok(id)
             }

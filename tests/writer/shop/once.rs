@@ -8,7 +8,7 @@ pub(super) async fn write() {
     subscribe(1, 900, None, 4242, 123).await.unwrap();
 }
 
-#[once(key = "plan:<id>", at_most_once)]
+#[once(key = "plan:<id>", at_most_once, idempotent = "24h")]
 pub(super) async fn subscribe(
     id: u32,
     cents: u32,
@@ -28,8 +28,8 @@ pub(super) async fn write_stacks(locks: &LockManager) {
 }
 
 #[cfg(not(before = "stacks"))]
-#[once(key = "parcel:<parcel>", at_most_once)]
-#[once(key = "request:<request>", at_most_once)]
+#[once(key = "parcel:<parcel>", at_most_once, idempotent = "24h")]
+#[once(key = "request:<request>", at_most_once, idempotent = "24h")]
 pub(super) async fn ship(parcel: u32, request: u32) -> Result<String, LockError> {
     Ok(signed("shipped"))
 }

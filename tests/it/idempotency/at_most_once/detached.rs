@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{DAY, PayError, Provider, SECOND, start};
 
-#[once(key = "pay", global, skip(provider), ttl = "2s", max_hold = "3s", recover = provider.find(), settle = "1s")]
+#[once(key = "pay", global, skip(provider), ttl = "2s", max_hold = "3s", recover = provider.find(), settle = "1s", idempotent = "24h")]
 async fn pay(provider: Arc<Provider>) -> Result<u32, PayError> {
     debit(provider).await
 }
@@ -54,6 +54,7 @@ async fn a_moved_attempt_keeps_its_mark_alive_after_the_outer_lock_is_released()
     #[once(
         key = "pay", global, skip(provider), ttl = "3s", wait = "5m", on_lost = finish,
         recover = provider.find(), settle = "1s",
+        idempotent = "24h"
     )]
     async fn pay_slowly(provider: Arc<Provider>) -> Result<u32, PayError> {
         sleep(40 * SECOND).await;
@@ -76,7 +77,7 @@ async fn a_moved_attempt_keeps_its_mark_alive_after_the_outer_lock_is_released()
 #[rstest::rstest]
 #[tokio::test(start_paused = true)]
 async fn a_reopened_doubt_lasts_for_keep_doubt(#[values(false, true)] is_other_function: bool) {
-    #[once(key = "pay", global, skip(provider), recover = provider.find(), settle = "1s")]
+    #[once(key = "pay", global, skip(provider), recover = provider.find(), settle = "1s", idempotent = "24h")]
     async fn pay_cents(provider: Arc<Provider>, cents: u32) -> Result<u32, PayError> {
         let _ = cents;
         provider.charge().await.and(Err(PayError::Timeout))
@@ -108,7 +109,7 @@ async fn a_reopened_doubt_lasts_for_keep_doubt(#[values(false, true)] is_other_f
 
 #[tokio::test(start_paused = true)]
 async fn detached_work_passes_a_nested_attempt_on_to_the_work_that_it_detaches() {
-    #[once(key = "pay", global, skip(provider), recover = provider.find(), settle = "1s")]
+    #[once(key = "pay", global, skip(provider), recover = provider.find(), settle = "1s", idempotent = "24h")]
     async fn pay(provider: Arc<Provider>) -> Result<u32, PayError> {
         first(provider).await
     }
@@ -138,7 +139,7 @@ async fn detached_work_passes_a_nested_attempt_on_to_the_work_that_it_detaches()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blocking_work_on_a_lower_attributes_lease_is_part_of_the_attempt() {
-    #[once(key = "pay", global, skip(go_on), release = confirmed)]
+    #[once(key = "pay", global, skip(go_on), release = confirmed, idempotent = "24h")]
     #[distributed_lock(key = "api", global, permits = 5, lease = lease)]
     async fn pay(go_on: mpsc::Receiver<()>) -> Result<u32, PayError> {
         let start = async move { drop(lease.spawn_blocking(move || go_on.recv())) };

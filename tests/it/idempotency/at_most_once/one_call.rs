@@ -44,7 +44,7 @@ async fn a_lower_fallback_leaves_an_interrupted_attempt_in_doubt() {
 
 #[tokio::test(start_paused = true)]
 async fn a_function_without_a_return_value_runs_after_a_lower_fallback() {
-    #[once(key = "mail", global, skip(runs), or_else = |_| ())]
+    #[once(key = "mail", global, skip(runs), or_else = |_| (), idempotent = "24h")]
     #[distributed_lock(key = "mailer", global, or_else = |_| ())]
     async fn notify(runs: Arc<AtomicU32>) {
         runs.fetch_add(1, Ordering::Relaxed);
@@ -100,7 +100,7 @@ async fn min_hold_counts_from_the_start_of_the_function() {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_neither_stalls_nor_exceeds_a_rate_limit() {
-    #[once(key = "voucher:<id>", skip(provider, fails), recover = provider.find(), settle = "20s")]
+    #[once(key = "voucher:<id>", skip(provider, fails), recover = provider.find(), settle = "20s", idempotent = "24h")]
     #[distributed_lock(key = "mail", global, permits = 1, min_hold = "2s", wait = "1m")]
     async fn send(provider: Arc<Provider>, id: u32, fails: bool) -> Result<u32, PayError> {
         let _ = (provider, id);
@@ -131,7 +131,7 @@ async fn recovery_neither_stalls_nor_exceeds_a_rate_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn recover_runs_under_a_lower_exclusive_lock() {
-    #[once(key = "order", recover = find(), settle = "1s")]
+    #[once(key = "order", recover = find(), settle = "1s", idempotent = "24h")]
     #[distributed_lock(key = "account")]
     #[distributed_lock(key = "provider", permits = 1)]
     async fn pay() -> Result<String, LockError> {
@@ -187,7 +187,7 @@ async fn a_lower_replay_is_saved_under_an_upper_key_that_is_not_in_doubt() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lower_replay_completes_an_attempt_that_crashed_between_its_saves() {
-    #[once(key = "ship", global, skip(store, mark))]
+    #[once(key = "ship", global, skip(store, mark), idempotent = "24h")]
     #[distributed_lock(key = "request", global, idempotent = "1h")]
     async fn ship(store: &TestStore, mark: &mut Option<String>) -> Result<u32, LockError> {
         *mark = store.result(Lock::new(MARK, "", SECOND)).await.unwrap();
@@ -212,7 +212,7 @@ async fn a_lower_replay_completes_an_attempt_that_crashed_between_its_saves() {
 
 #[tokio::test(start_paused = true)]
 async fn a_rerun_restarts_the_max_hold_of_every_attribute() {
-    #[once(key = "order", global, skip(provider, work), recover = provider.find(), settle = "20s")]
+    #[once(key = "order", global, skip(provider, work), recover = provider.find(), settle = "20s", idempotent = "24h")]
     #[distributed_lock(key = "account", global, max_hold = "30s")]
     async fn pay(provider: Arc<Provider>, work: Duration) -> Result<u32, PayError> {
         sleep(work).await;
@@ -236,6 +236,7 @@ async fn a_shutdown_lets_recover_make_locked_calls_while_its_permit_is_deferred(
     #[once(
         key = "pay", global, skip(provider), settle = "1s",
         recover = async { sleep(SECOND).await; look(provider.clone()).await },
+        idempotent = "24h"
     )]
     #[distributed_lock(key = "api", global, permits = 2)]
     async fn pay(provider: Arc<Provider>) -> Result<u32, PayError> {
@@ -261,7 +262,7 @@ async fn a_call_from_recover_waits_for_the_deferred_limit_as_its_attribute_would
         provider.find().await
     }
 
-    #[once(key = "pay", global, skip(provider), recover = look(provider.clone()), settle = "1s")]
+    #[once(key = "pay", global, skip(provider), recover = look(provider.clone()), settle = "1s", idempotent = "24h")]
     #[distributed_lock(key = "api", global, permits = 1, wait = "10s")]
     async fn pay(provider: Arc<Provider>) -> Result<u32, PayError> {
         provider.charge().await.and(Err(PayError::Timeout))
@@ -282,7 +283,7 @@ async fn a_call_from_recover_waits_for_the_deferred_limit_as_its_attribute_would
 
 #[tokio::test(start_paused = true)]
 async fn a_running_attempt_cannot_resolve_its_own_key() {
-    #[once(key = "pay", global, ttl = "3s", skip(locks))]
+    #[once(key = "pay", global, ttl = "3s", skip(locks), idempotent = "24h")]
     async fn pay(locks: LockManager) -> Result<u32, LockError> {
         let error = locks.resolve("pay", &1).await.unwrap_err();
         assert!(matches!(error, LockError::Busy { .. }), "{error}");

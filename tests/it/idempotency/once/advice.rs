@@ -42,11 +42,15 @@ const fn order(cents: u64) -> Order {
 
 #[tokio::test]
 async fn a_key_with_a_stable_id_lets_a_retry_replay_the_result() {
-    #[once(key = "order:<order>:refund:<refund_id>", skip(request_id))]
+    #[once(
+        key = "order:<order>:refund:<refund_id>",
+        skip(request_id),
+        idempotent = "24h"
+    )]
     async fn replaced(order: u64, refund_id: u64, request_id: u64) -> Result<u32, LockError> {
         charge()
     }
-    #[once(key = "order:<order>:refund:<idempotency_key>")]
+    #[once(key = "order:<order>:refund:<idempotency_key>", idempotent = "24h")]
     async fn renamed(order: u64, idempotency_key: u64) -> Result<u32, LockError> {
         charge()
     }
@@ -57,7 +61,7 @@ async fn a_key_with_a_stable_id_lets_a_retry_replay_the_result() {
 
 #[tokio::test]
 async fn skipping_the_request_id_lets_a_retry_replay_the_result() {
-    #[once(key = "order:<id>", skip(request_id))]
+    #[once(key = "order:<id>", skip(request_id), idempotent = "24h")]
     async fn pay(id: u64, cents: u64, request_id: u64) -> Result<u32, LockError> {
         charge()
     }
@@ -76,7 +80,7 @@ async fn a_parameter_is_compared_once_it_is_added_to_the_fingerprint() {
 }
 
 impl Order {
-    #[once(key = "order:<self.id>", fingerprint = (self.cents, tip))]
+    #[once(key = "order:<self.id>", fingerprint = (self.cents, tip), idempotent = "24h")]
     async fn pay(self, tip: u64) -> Result<u32, LockError> {
         charge()
     }
@@ -92,7 +96,7 @@ async fn fields_of_self_are_compared_if_they_are_listed_in_the_fingerprint() {
 async fn a_retry_must_match_a_destructured_json_body_but_not_a_skipped_parameter() {
     struct Json<T>(T);
     struct Pool;
-    #[once(key = "order:<id>", skip(_pool))]
+    #[once(key = "order:<id>", skip(_pool), idempotent = "24h")]
     async fn pay(_pool: Pool, id: u64, Json(body): Json<Order>) -> Result<u32, LockError> {
         charge()
     }
@@ -103,7 +107,7 @@ async fn a_retry_must_match_a_destructured_json_body_but_not_a_skipped_parameter
 
 #[tokio::test]
 async fn returning_a_failure_as_a_definite_error_allows_a_retry() {
-    #[once(key = "order:<id>", definite = LockError::AlreadyInstalled)]
+    #[once(key = "order:<id>", definite = LockError::AlreadyInstalled, idempotent = "24h")]
     async fn pay(id: u64, is_declined: bool) -> Result<bool, LockError> {
         (!is_declined)
             .then_some(true)
@@ -117,11 +121,11 @@ async fn returning_a_failure_as_a_definite_error_allows_a_retry() {
 
 #[tokio::test]
 async fn setting_a_name_lets_calls_with_different_type_arguments_share_a_result() {
-    #[once(key = "order:<id>", skip(db))]
+    #[once(key = "order:<id>", skip(db), idempotent = "24h")]
     async fn pay<D: Sync>(id: u64, db: &D) -> Result<u32, LockError> {
         charge()
     }
-    #[once(key = "order:<id>", skip(db), name = db.1)]
+    #[once(key = "order:<id>", skip(db), name = db.1, idempotent = "24h")]
     async fn named<D: Sync>(id: u64, db: &(D, &'static str)) -> Result<u32, LockError> {
         charge()
     }
@@ -138,7 +142,7 @@ async fn setting_a_name_lets_calls_with_different_type_arguments_share_a_result(
 
 #[tokio::test]
 async fn an_in_doubt_call_can_run_again_after_switching_from_once_to_idempotent() {
-    #[once(key = "webhook:<id>", name = "webhook")]
+    #[once(key = "webhook:<id>", name = "webhook", idempotent = "24h")]
     async fn before(id: u64, kind: u8, cents: u64) -> Result<u32, LockError> {
         if id == 1 {
             return Err(LockError::NotInstalled);

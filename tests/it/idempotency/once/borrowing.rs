@@ -38,7 +38,7 @@ impl Shop {
         Ok(Some(9))
     }
 
-    #[once(key = "mail:<id>")]
+    #[once(key = "mail:<id>", idempotent = "24h")]
     async fn mail(&self, id: &str) -> Result<(), LockError> {
         self.step("mail").await;
         Ok(())
@@ -52,7 +52,7 @@ trait Payments {
 
 #[async_trait]
 impl Payments for Shop {
-    #[once(key = "order:<id>", skip(calls), recover = self.find_charge(), settle = "20s")]
+    #[once(key = "order:<id>", skip(calls), recover = self.find_charge(), settle = "20s", idempotent = "24h")]
     async fn pay(&self, id: &str, calls: &mut u32) -> Result<u32, LockError> {
         *calls += 1;
         self.step("charge").await;
@@ -237,7 +237,7 @@ async fn a_finished_or_panicked_request_does_not_delay_shutdown() {
 
 #[tokio::test]
 async fn a_call_interrupted_by_runtime_shutdown_is_logged() {
-    #[once(key = "order:<id>")]
+    #[once(key = "order:<id>", idempotent = "24h")]
     async fn cut_off_by_the_runtime(id: &str) -> Result<(), LockError> {
         std::future::pending().await
     }
@@ -266,7 +266,7 @@ async fn a_call_interrupted_by_runtime_shutdown_is_logged() {
 async fn a_generic_function_with_owned_parameters_finishes_when_its_call_is_dropped() {
     trait Owned: AsRef<Shop> + Send + Sync + 'static {}
     impl Owned for Arc<Shop> {}
-    #[once(key = "order:<id>", skip(shop))]
+    #[once(key = "order:<id>", skip(shop), idempotent = "24h")]
     async fn pay<S: Owned>(shop: S, id: u64) -> Result<(), LockError> {
         shop.as_ref().step("charge").await;
         Ok(())
@@ -285,7 +285,7 @@ async fn a_generic_function_with_owned_parameters_finishes_when_its_call_is_drop
 /// warning is logged only once per function.
 macro_rules! borrowing {
     ($name:ident $(, $($argument:tt)*)?) => {
-        #[once(key = "order:<id>" $(, $($argument)*)?)]
+        #[once(key = "order:<id>" $(, $($argument)*)?, idempotent = "24h")]
         async fn $name(id: &str) -> Result<(), LockError> {
             Ok(())
         }

@@ -20,7 +20,7 @@ struct Shop {
 }
 
 impl Shop {
-    #[once(key = "order:<id>", recover = self.find_charge(), settle = "20s")]
+    #[once(key = "order:<id>", recover = self.find_charge(), settle = "20s", idempotent = "24h")]
     async fn pay(&self, id: u64) -> Result<(), LockError> {
         yield_now().await;
         self.charges.fetch_add(1, Ordering::Relaxed);
@@ -148,7 +148,7 @@ async fn a_crash_test_fails_if_it_never_simulates_a_crash_on_the_given_store() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_crash_test_suggests_removing_start_paused_only_if_the_clock_jumped() {
-    #[once(key = "order", max_hold = "1m", on_drop = cancel)]
+    #[once(key = "order", max_hold = "1m", on_drop = cancel, idempotent = "24h")]
     async fn wait_for_socket() -> Result<(), LockError> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
         listener.unwrap().accept().await.unwrap();
@@ -175,7 +175,7 @@ async fn a_failed_crash_test_suggests_removing_start_paused_only_if_the_clock_ju
     }
 }
 
-#[once(key = "order", global, blocking)]
+#[once(key = "order", global, blocking, idempotent = "24h")]
 fn pay_blocking() -> Result<(), LockError> {
     Ok(())
 }
@@ -199,7 +199,7 @@ async fn a_crash_test_accepts_a_plain_blocking_lock_inside_the_call() {
         Ok(())
     }
 
-    #[once(key = "order", global)]
+    #[once(key = "order", global, idempotent = "24h")]
     async fn pay() -> Result<(), LockError> {
         write_log()
     }
@@ -267,7 +267,7 @@ async fn a_failing_test_store_also_fails_an_operators_requests() {
 
 #[tokio::test]
 async fn a_blocking_function_on_its_own_thread_can_be_crashed_before_its_save() {
-    #[once(key = "order", global, blocking, manager = locks)]
+    #[once(key = "order", global, blocking, manager = locks, idempotent = "24h")]
     fn pay(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
     }
@@ -315,7 +315,7 @@ fn a_call_is_send_even_if_the_error_of_its_lookup_is_not() {
         }
     }
 
-    #[once(key = "order", global, recover = std::future::poll_fn(find), settle = "1m")]
+    #[once(key = "order", global, recover = std::future::poll_fn(find), settle = "1m", idempotent = "24h")]
     async fn pay() -> Result<(), PayError> {
         Ok(())
     }

@@ -17,7 +17,7 @@ use crate::events::{capture_logs, logs_containing};
 /// before the `;`.
 macro_rules! pay {
     ($locks:expr, $($more:ident $arguments:tt)?; $($name:ident: $type:ty = $value:expr),*) => {{
-        #[once(key = "order:<id>", name = "pay" $(, $more $arguments)?)]
+        #[once(key = "order:<id>", name = "pay" $(, $more $arguments)?, idempotent = "24h")]
         #[allow(unused_variables)]
         async fn pay(id: u64, $($name: $type),*) -> Result<u32, LockError> {
             Ok(line!())
@@ -55,11 +55,11 @@ impl fmt::Display for Order {
 
 #[tokio::test]
 async fn a_parameter_that_is_only_partly_in_the_key_is_still_compared() {
-    #[once(key = "order:<order>")]
+    #[once(key = "order:<order>", idempotent = "24h")]
     async fn by_template(order: Order) -> Result<u32, LockError> {
         Ok(1)
     }
-    #[once(key = order)]
+    #[once(key = order, idempotent = "24h")]
     async fn by_expression(order: Order) -> Result<u32, LockError> {
         Ok(1)
     }
@@ -79,11 +79,11 @@ async fn a_parameter_that_is_only_partly_in_the_key_is_still_compared() {
 
 #[tokio::test]
 async fn a_parameter_used_in_the_key_is_still_compared_after_it_is_renamed() {
-    #[once(key = "order:<order>", name = "pay")]
+    #[once(key = "order:<order>", name = "pay", idempotent = "24h")]
     async fn before(order: Order) -> Result<u32, LockError> {
         Ok(1)
     }
-    #[once(key = "order:<renamed>", name = "pay")]
+    #[once(key = "order:<renamed>", name = "pay", idempotent = "24h")]
     async fn after(renamed: Order) -> Result<u32, LockError> {
         Ok(2)
     }
@@ -169,7 +169,7 @@ async fn old_code_accepts_a_retry_of_a_call_made_by_new_code() {
 
 #[tokio::test]
 async fn a_manually_resolved_result_is_replayed_after_a_signature_change() {
-    #[once(key = "order:<id>", name = "pay")]
+    #[once(key = "order:<id>", name = "pay", idempotent = "24h")]
     async fn times_out(id: u64, cents: u64, source: u8) -> Result<u32, LockError> {
         Err(LockError::NotInstalled)
     }
@@ -255,7 +255,7 @@ async fn trailing_zeros_in_a_decimal_are_ignored() {
 
 #[tokio::test]
 async fn borrowed_and_owned_strings_have_the_same_fingerprint() {
-    #[once(key = "mail:<id>", on_drop = cancel)]
+    #[once(key = "mail:<id>", on_drop = cancel, idempotent = "24h")]
     async fn send(id: u64, to: impl Into<String> + Serialize) -> Result<String, LockError> {
         Ok(to.into())
     }
@@ -270,7 +270,7 @@ async fn borrowed_and_owned_strings_have_the_same_fingerprint() {
 
 #[tokio::test(start_paused = true)]
 async fn warnings_about_rejected_requests_are_rate_limited() {
-    #[once(key = "refused-often:<id>")]
+    #[once(key = "refused-often:<id>", idempotent = "24h")]
     async fn pay(id: u64, often: u64) -> Result<u32, LockError> {
         Ok(1)
     }
@@ -289,7 +289,7 @@ async fn warnings_about_rejected_requests_are_rate_limited() {
 /// Checks that the advice in the payments guide works.
 #[tokio::test(start_paused = true)]
 async fn a_retry_with_a_new_card_token_succeeds_if_the_token_parameter_is_skipped() {
-    #[once(key = "order:<id>", skip(token), recover = std::future::ready(Ok::<_, LockError>(None)), settle = "20s")]
+    #[once(key = "order:<id>", skip(token), recover = std::future::ready(Ok::<_, LockError>(None)), settle = "20s", idempotent = "24h")]
     async fn pay(id: u64, cents: u64, token: &str) -> Result<String, LockError> {
         if token == "first" {
             return Err(LockError::NotInstalled);
@@ -307,15 +307,15 @@ async fn a_retry_with_a_new_card_token_succeeds_if_the_token_parameter_is_skippe
 /// Checks that the advice in the payments guide works.
 #[tokio::test(start_paused = true)]
 async fn a_new_parameter_can_be_rolled_out_by_skipping_it_first() {
-    #[once(key = "order:<id>", name = "pay")]
+    #[once(key = "order:<id>", name = "pay", idempotent = "24h")]
     async fn first(id: u64, cents: u64) -> Result<u32, LockError> {
         Ok(1)
     }
-    #[once(key = "order:<id>", name = "pay", skip(gift))]
+    #[once(key = "order:<id>", name = "pay", skip(gift), idempotent = "24h")]
     async fn second(id: u64, cents: u64, gift: bool) -> Result<u32, LockError> {
         Ok(1 + u32::from(gift))
     }
-    #[once(key = "order:<id>", name = "pay")]
+    #[once(key = "order:<id>", name = "pay", idempotent = "24h")]
     async fn third(id: u64, cents: u64, gift: bool) -> Result<u32, LockError> {
         Ok(3)
     }

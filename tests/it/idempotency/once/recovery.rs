@@ -25,6 +25,7 @@ async fn work(charges: &Charges) -> Result<u32, LockError> {
 #[once(
     key = "order:<id>", skip(charges, found), ttl = "2s", max_hold = "6s",
     recover = search(found), settle = "3s",
+    idempotent = "24h"
 )]
 async fn pay(charges: Charges, id: u64, found: Option<u32>) -> Result<u32, LockError> {
     work(&charges).await
@@ -125,7 +126,7 @@ async fn recover_is_called_if_the_saved_result_cannot_be_deserialized() {
         assert!(DAY / 3 < age && age < DAY, "{age:?}");
         Ok(Some(Receipt { notes: vec![1] }))
     }
-    #[once(key = "order:<id>", lease = lease, recover = find(&lease), settle = "20s")]
+    #[once(key = "order:<id>", lease = lease, recover = find(&lease), settle = "20s", idempotent = "24h")]
     async fn pay(id: u64, cents: u64) -> Result<Receipt, LockError> {
         lease.ensure_held()?;
         Ok(Receipt { notes: Vec::new() })
@@ -145,7 +146,7 @@ async fn a_recovered_value_is_reported_as_replayed_only_if_it_replaces_a_saved_r
     async fn find(answer: Answer) -> Result<Option<u32>, LockError> {
         std::future::ready(answer.map_err(|()| LockError::NotInstalled)).await
     }
-    #[once(key = "order:<id>", skip(answer), recover = find(answer), settle = "20s")]
+    #[once(key = "order:<id>", skip(answer), recover = find(answer), settle = "20s", idempotent = "24h")]
     async fn pay(id: u64, answer: Answer) -> Result<u32, LockError> {
         Err(LockError::NotInstalled)
     }

@@ -35,7 +35,7 @@ struct Ledger {
     is_closed: AtomicBool,
 }
 
-#[once(key = "order:<id>", manager = locks, skip(ledger))]
+#[once(key = "order:<id>", manager = locks, skip(ledger), idempotent = "24h")]
 async fn charge(locks: &LockManager, ledger: &Ledger, id: u64) -> Result<u64, LockError> {
     *ledger.charges.lock().unwrap().entry(id).or_default() += 1;
     sleep(PAUSE).await;

@@ -190,6 +190,7 @@ async fn a_retry_waits_for_settle_if_the_function_crashed_long_after_its_save() 
     #[once(
         key = "pay", global, skip(client, starts), ttl = "3s", wait = "10s", lease = lease,
         on_drop = cancel, recover = std::future::ready(Ok::<_, LockError>(None)), settle = "10s",
+        idempotent = "24h"
     )]
     async fn pay(mut client: Client, starts: Arc<AtomicU32>) -> Result<u32, LockError> {
         if starts.fetch_add(1, Ordering::SeqCst) > 0 {
