@@ -26,10 +26,16 @@ const CHARGES: &str = "charges.txt";
 const HANGS: &str = "hangs before the receipt is saved";
 
 // `#[once]` locks the order, runs the function and saves the receipt, which later calls receive
-// instead of charging again. If the holder crashes, the lock expires after three seconds, and the
-// next call runs `find_charge` to check whether the card was charged. The short `ttl` keeps the
-// demo quick. In a service, use at least 10 s.
-#[distlock::once(key = "order:<id>", ttl = "3s", recover = find_charge(id), settle = "2m")]
+// for 30 days instead of charging again. If the holder crashes, the lock expires after three
+// seconds, and the next call runs `find_charge` to check whether the card was charged. The short
+// `ttl` keeps the demo quick. In a service, use at least 10 s.
+#[distlock::once(
+    key = "order:<id>",
+    idempotent = "30d",
+    ttl = "3s",
+    recover = find_charge(id),
+    settle = "2m"
+)]
 async fn pay(id: u64) -> Result<String, AnyError> {
     let number = fs::read_to_string(CHARGES)?.lines().count() + 1;
     let receipt = format!("receipt {number} for order {id}");

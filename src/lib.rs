@@ -58,8 +58,8 @@
 //! - **Background work.** [`#[scheduled]`](macro@scheduled) runs a job on one replica at a time.
 //! - **Testing.** Your tests can use in-memory locks, and crash your function at each `.await`.
 //! - **Retries.** [`#[once]`](macro@once) saves a function's result, and returns it to retries for
-//!   24 hours. After a crash, it doesn't repeat the work until you, or your `recover` function,
-//!   have checked what happened:
+//!   as long as you set in `idempotent`. After a crash, it doesn't repeat the work until you, or
+//!   your `recover` function, have checked what happened:
 //!
 //! ```no_run
 //! # type MailError = Box<dyn std::error::Error + Send + Sync>;

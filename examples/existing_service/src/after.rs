@@ -22,10 +22,17 @@ pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
 /// Charges an order. The charge finishes even if its caller is cancelled.
 ///
 /// This provider has no lookup and no idempotency keys, so a crash leaves the order in doubt, and a
-/// retry charges again after 24 hours or if a failover loses the result. For a real payment,
+/// retry charges again after 30 days or if a failover loses the result. For a real payment,
 /// choose a recipe in `docs/recipes/payments.md`. With a provider like this one, follow
 /// `docs/recipes/payments-without-keys.md#if-you-cant-query-the-provider`.
-#[once(key = "payment:<id>", skip(shop), wait = "2s", max_hold = "2m", or_else = no_lock)]
+#[once(
+    key = "payment:<id>",
+    idempotent = "30d",
+    skip(shop),
+    wait = "2s",
+    max_hold = "2m",
+    or_else = no_lock
+)]
 pub async fn pay(shop: Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.charge(id).await
 }

@@ -117,7 +117,7 @@ pub fn to_actix<T>(error: LockError) -> actix_web::Result<T> {
 
 /// Sends a welcome email once. actix-web's error type isn't `Send`, so this function can't keep
 /// running after its caller is cancelled.
-#[once(key = "welcome:<user>", wait = "2s", on_drop = cancel, or_else = to_actix)]
+#[once(key = "welcome:<user>", idempotent = "7days", wait = "2s", on_drop = cancel, or_else = to_actix)]
 pub async fn welcome(user: u64) -> actix_web::Result<String> {
     Ok(format!("welcome, user {user}"))
 }

@@ -60,6 +60,10 @@ pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
     // This example has no authentication. In your service, use the customer's ID as the scope.
     let once = IdempotencyLayer::new(locks.clone(), "api", |_| Some("anonymous".to_owned()));
 
+    // The response is committed with the work, so an attempt without a response has done nothing,
+    // and a retry may run the handler again.
+    let once = once.at_most_once(false);
+
     // sqlx 0.8 leaves a transaction open if `begin()` is dropped, so let the handler finish even if
     // the lock is lost. `sqlx_hold!` makes this safe.
     let once = once

@@ -96,6 +96,7 @@ pub fn router(app: Arc<App>) -> Router {
             let once =
                 IdempotencyLayer::new(app.locks.clone(), "api", |_| Some("anonymous".to_owned()));
             let once = once
+                .at_most_once(false) // the fault test measures what a retry then repeats
                 .required(true)
                 .wait(app.config.wait)
                 .max_hold(app.longest_request());

@@ -68,6 +68,7 @@ fn connect() -> anyhow::Result<LockManager> {
 fn app(locks: &LockManager) -> Result<Router, LockError> {
     let customer = |request: &Parts| Some(request.extensions.get::<Customer>()?.id.to_string());
     let idempotency = IdempotencyLayer::new(locks.clone(), "api", customer)
+        .at_most_once(false) // `checkout` is safe to repeat, so a retry may run it again
         .wait(Duration::from_secs(12)) // longer than `ttl`, so a crashed replica's lock expires
         .max_hold(Duration::from_secs(120))
         .check()?;
@@ -189,10 +190,15 @@ async fn invoice(
     Ok(send_invoice(order).await?)
 }
 
-/// Emails an invoice at most once in 24 hours. The mail provider can't detect a repeat, so after a
+/// Emails an invoice at most once in 30 days. The mail provider can't detect a repeat, so after a
 /// crash or an error, retries fail until you follow
 /// docs/reference/troubleshooting.md#a-key-is-in-doubt.
-#[distlock::once(key = "invoice:<order>", wait = "2s", max_hold = "1m")]
+#[distlock::once(
+    key = "invoice:<order>",
+    idempotent = "30d",
+    wait = "2s",
+    max_hold = "1m"
+)]
 async fn send_invoice(order: u64) -> Result<(), MailError> {
     shop::email_invoice(order).await
 }

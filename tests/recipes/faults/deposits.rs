@@ -86,7 +86,7 @@ async fn send_amount(handler: MethodRouter<PgPool>, cents: u32) -> anyhow::Resul
     let layer = IdempotencyLayer::new(locks(), "api", |_: &Parts| Some("1".to_owned()));
     let app = axum::Router::new()
         .route("/", handler)
-        .route_layer(layer.required(true));
+        .route_layer(layer.at_most_once(false).required(true));
 
     let request = Request::post("/")
         .extension(Customer { id: 1 })

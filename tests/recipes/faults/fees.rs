@@ -45,6 +45,7 @@ pub(crate) async fn as_run(body: impl Future<Output = anyhow::Result<()>>) -> an
         .lock("fees")
         .wait(SOON)
         .idempotent(60 * SOON)
+        .name("fees")
         .run(body)
         .await
 }

@@ -102,9 +102,9 @@ async fn checkout(order: u64, card: &str) -> Result<String, PayError> {
     pay(order, 1200, card.to_owned()).await
 }
 
-/// Retries the payment two days later, when its saved result is gone.
+/// Retries the payment two months later, when its saved result is gone.
 async fn pay_days_later() -> anyhow::Result<String> {
-    run("UPDATE clock SET now = now + 2 * 86400").await?;
+    run("UPDATE clock SET now = now + 60 * 86400").await?;
     locks().forget("order:42").await?;
     Ok(checkout(42, "good").await?)
 }

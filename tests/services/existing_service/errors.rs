@@ -75,11 +75,12 @@ async fn with_the_builder<E: Debug>(
     let run_all = async |id: u32| {
         let lock = |name| locks.lock(format!("{name}{id}"));
         let work = || async { Ok(id) };
-        let marked = lock("c").idempotent(LONG).at_most_once();
+        let marked = lock("c").idempotent(LONG).name("work").at_most_once();
         [
             lock("a").run_or_else(work(), or_else).await,
             lock("b")
                 .idempotent(LONG)
+                .name("work")
                 .run_or_else(work(), or_else)
                 .await,
             marked.run_or_else(work(), or_else).await,
@@ -97,8 +98,9 @@ async fn run_or_else_with_on_drop_finish_converts_only_lock_errors() {
     let run_all = async || {
         let work = || async { Err::<u32, _>(Status::not_found("no such order")) };
         let plain = locks.lock("a").on_drop(OnDrop::Finish);
-        let saved = locks.lock("b").idempotent(LONG).on_drop(OnDrop::Finish);
-        let marked = locks.lock("c").idempotent(LONG).at_most_once();
+        let saved = locks.lock("b").idempotent(LONG).name("work");
+        let saved = saved.on_drop(OnDrop::Finish);
+        let marked = locks.lock("c").idempotent(LONG).name("work").at_most_once();
         let marked = marked.on_drop(OnDrop::Finish);
         [
             plain.run_or_else(work(), to_status).await,
