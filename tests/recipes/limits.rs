@@ -126,23 +126,23 @@ mod rate {
 
     #[tokio::test(start_paused = true)]
     async fn a_limit_without_permits_and_the_same_limit_with_one_permit_exclude_each_other() {
-        #[distributed_lock(key = "reminder:<user>", min_hold = "1h")]
-        async fn without_permits(user: u64) -> Result<(), LockError> {
+        #[distributed_lock(key = "reminder:<user>", permits = 1, min_hold = "1h")]
+        async fn with_one_permit(user: u64) -> Result<(), LockError> {
             Ok(())
         }
 
         let (store, new) = start().await;
         let old = replica(&store).await;
-        old.scope(without_permits(1)).await.unwrap();
+        old.scope(with_one_permit(1)).await.unwrap();
         new.scope(remind(2)).await.unwrap();
 
         seconds(3_599).await;
         assert!(new.scope(remind(1)).await.unwrap_err().is_busy());
-        assert!(old.scope(without_permits(2)).await.unwrap_err().is_busy());
+        assert!(old.scope(with_one_permit(2)).await.unwrap_err().is_busy());
 
         seconds(3).await;
         new.scope(remind(1)).await.unwrap();
-        old.scope(without_permits(2)).await.unwrap();
+        old.scope(with_one_permit(2)).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
