@@ -119,7 +119,7 @@ async fn releasing_late() -> (Server, Proxy, LockManager, Runtime) {
 }
 
 #[rstest]
-#[case::once(false, Duration::ZERO, idempotent = "24h")]
+#[case::once(false, Duration::ZERO)]
 #[case::waiting(true, Duration::ZERO)]
 #[case::late_refusal(false, 3 * LATE)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
