@@ -19,6 +19,7 @@ use std::sync::atomic::AtomicU8;
 
 use self::background::cleaning::Cleaning;
 use self::background::transaction_watch::TransactionWatch;
+use self::connecting::search_path;
 use self::connecting::target::Target;
 use self::connecting::url::Parameters;
 pub(crate) use self::errors::explain;
@@ -82,6 +83,10 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
              stored data with both, keep `schema`, and remove the prefix everywhere (the URL, the \
              builder or flag, the configuration file and `DISTLOCK_STORE_PREFIX`)",
         ));
+    }
+
+    if chosen.is_none() {
+        search_path::require_default(&parameters)?;
     }
     let schema = chosen.unwrap_or("public");
 

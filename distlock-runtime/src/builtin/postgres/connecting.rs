@@ -10,3 +10,4 @@ pub(super) mod handshake;
 mod cleartext;
 pub(super) mod sslmode;
 pub(super) mod url;
+pub(super) mod search_path;

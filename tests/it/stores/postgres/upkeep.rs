@@ -210,20 +210,6 @@ async fn missing_tables_log_one_warning_unless_migration_is_enabled() {
 }
 
 #[tokio::test]
-async fn a_custom_search_path_logs_a_warning_and_does_not_move_the_tables() {
-    capture_logs();
-    let database = Database::create().await;
-    let url = format!("{}?options=-csearch_path%3Dtenant_one", database.url());
-    builder(&url).schema("public").build().await.unwrap();
-    assert!(logs_containing(Level::WARN, "tenant_one").is_empty());
-    locks(&url).await;
-    assert!(
-        matches!(&logs_containing(Level::WARN, "tenant_one")[..], [only] if only.contains(".schema()"))
-    );
-    database.run("SELECT FROM public.distlock_locks").await;
-}
-
-#[tokio::test]
 async fn publicly_readable_results_are_reported() {
     capture_logs();
     let database = Database::create().await;
