@@ -23,7 +23,10 @@
 //!     let once = IdempotencyLayer::new(locks, "api", |request: &Parts| {
 //!         Some(request.extensions.get::<User>()?.id.to_string())
 //!     });
-//!     Router::new().route("/comments", post(async || "posted")).route_layer(once.required(true))
+//!
+//!     // If the handler fails after it has posted the comment, a retry must not post it again.
+//!     let once = once.at_most_once(true).required(true);
+//!     Router::new().route("/comments", post(async || "posted")).route_layer(once)
 //! }
 //! ```
 //!
@@ -32,6 +35,7 @@
 //! all status codes and headers.
 
 mod finish;
+mod choice;
 mod service;
 mod request;
 mod key;
@@ -40,13 +44,16 @@ mod relay;
 mod problem;
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use http::header::RETRY_AFTER;
 use http::{Method, Uri, request::Parts, response};
 use sha2::{Digest, Sha256};
 
+pub use self::choice::{AtMostOnceChosen, NeedsAtMostOnceTrueOrFalse};
 pub use self::finish::{Finish, FinishLayer};
 pub use self::saved::SavedResponse;
 pub use self::service::{Idempotency, ResponseFuture};
@@ -58,6 +65,10 @@ use crate::{LockError, LockManager, OnLost};
 /// processes. Later requests with the same key receive the first response. The handler can find its
 /// [`Lease`](crate::Lease) in the request's extensions.
 ///
+/// Before you can use the layer, you must choose whether a retry may run a handler that has failed,
+/// by calling [`at_most_once`](Self::at_most_once). The type parameter records that choice, and
+/// you don't normally need to name it.
+///
 /// If the client disconnects, the handler keeps running in its own task, where it can't access your
 /// task-local values. Call [`LockManager::shutdown`] before your program exits, so that these
 /// handlers can finish.
@@ -68,12 +79,21 @@ use crate::{LockError, LockManager, OnLost};
 /// trailers. If a response has a `Content-Length`, the layer reads the whole body before it
 /// responds. A retry that arrives while a stream is being recorded receives 409.
 ///
+/// The layer doesn't support gRPC. If it would protect a gRPC request, it responds with 500
+/// instead, and the handler doesn't run.
+///
 /// Clients may put the key in double quotes, so `"a"` and `a` are the same key. Only a quoted key
 /// can contain spaces. Any parameters after a quoted key, as in `"a";v=1`, are ignored.
 #[derive(Clone)]
 #[must_use = "a layer does nothing unless you add it to a service"]
-pub struct IdempotencyLayer {
-    // `new` and the setters document these fields.
+pub struct IdempotencyLayer<Choice = AtMostOnceChosen> {
+    config: Config,
+    choice: PhantomData<Choice>,
+}
+
+/// The options of a layer, which its `new` and its setters document.
+#[derive(Clone)]
+struct Config {
     locks: LockManager,
     name: String,
     scope: Arc<Scope>,
@@ -91,6 +111,8 @@ pub struct IdempotencyLayer {
     save_if: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
     fingerprint: Arc<Fingerprint>,
     documentation: Option<Uri>,
+    /// Whether the layer or one of its clones has logged that it rejected a gRPC request.
+    has_reported_grpc: Arc<AtomicBool>,
 }
 
 /// Identifies the client that sent a request.
@@ -105,12 +127,14 @@ impl IdempotencyLayer {
     /// authenticated customer. Clients choose their own keys, so without a scope, one client could
     /// receive another client's response. If `scope` returns `None` or a blank string, the layer
     /// responds with 403.
+    ///
+    /// Call [`at_most_once`](Self::at_most_once) on the layer before you add it to a service.
     pub fn new(
         locks: LockManager,
         name: impl Into<String>,
         scope: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
-    ) -> IdempotencyLayer {
-        IdempotencyLayer {
+    ) -> IdempotencyLayer<NeedsAtMostOnceTrueOrFalse> {
+        let config = Config {
             locks,
             name: name.into(),
             scope: Arc::new(scope),
@@ -128,56 +152,57 @@ impl IdempotencyLayer {
             save_if: Arc::new(is_final),
             fingerprint: Arc::new(request::content),
             documentation: None,
+            has_reported_grpc: Arc::default(),
+        };
+
+        IdempotencyLayer {
+            config,
+            choice: PhantomData,
         }
     }
+}
 
+impl<Choice> IdempotencyLayer<Choice> {
     /// Sets the HTTP methods that the layer protects.
     ///
     /// Requests with any other method pass through. The default is `POST` and `PATCH`.
-    pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
-        Self {
-            methods: methods.into_iter().collect(),
-            ..self
-        }
+    pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
+        self.config.methods = methods.into_iter().collect();
+        self
     }
 
     /// Sets whether the `Idempotency-Key` header is required for the protected methods.
     ///
     /// If the header is required, the layer responds with 400 to a request without it. By default,
     /// such a request passes through unprotected.
-    pub fn required(self, required: bool) -> Self {
-        Self {
-            is_required: required,
-            ..self
-        }
+    pub fn required(mut self, required: bool) -> Self {
+        self.config.is_required = required;
+        self
     }
 
     /// Sets how long a saved response is replayed to retries.
     ///
     /// The duration must be between 1 s and 365 days. The default is 24 hours.
-    pub fn keep(self, keep: Duration) -> Self {
-        Self { keep, ..self }
+    pub fn keep(mut self, keep: Duration) -> Self {
+        self.config.keep = keep;
+        self
     }
 
     /// Sets how long a duplicate request waits for the response to the first request.
     ///
     /// The maximum is 24 hours. By default, a duplicate doesn't wait, and immediately receives 409.
-    pub fn wait(self, wait: Duration) -> Self {
-        Self {
-            wait: Some(wait).filter(|wait| !wait.is_zero()),
-            ..self
-        }
+    pub fn wait(mut self, wait: Duration) -> Self {
+        self.config.wait = Some(wait).filter(|wait| !wait.is_zero());
+        self
     }
 
     /// Sets the maximum time for which a handler can hold its lock.
     ///
     /// This prevents a handler that hangs from blocking its key forever. By default, there is no
     /// limit.
-    pub fn max_hold(self, max_hold: Duration) -> Self {
-        Self {
-            max_hold: Some(max_hold),
-            ..self
-        }
+    pub fn max_hold(mut self, max_hold: Duration) -> Self {
+        self.config.max_hold = Some(max_hold);
+        self
     }
 
     /// Sets what happens to the handler if its lock is lost.
@@ -185,25 +210,33 @@ impl IdempotencyLayer {
     /// By default, the handler is dropped and the client receives 500. A handler that keeps running
     /// can overlap with a retry, so use [`OnLost::Finish`] only if the handler does its work in a
     /// transaction with `postgres::hold` and `save`.
-    pub fn on_lost(self, on_lost: OnLost) -> Self {
-        Self { on_lost, ..self }
+    pub fn on_lost(mut self, on_lost: OnLost) -> Self {
+        self.config.on_lost = on_lost;
+        self
     }
 
-    /// Sets whether the handler starts at most once for each key. The default is `false`.
+    /// Sets whether the handler starts at most once for each key. There is no default, because a
+    /// handler can fail after it has done its work, and only you know whether it may repeat that
+    /// work.
     ///
-    /// When this is enabled, a failed request can leave its key *in doubt*, meaning that the work
-    /// may or may not have been done. Until the [in-doubt state expires](Self::keep_doubt), retries
-    /// receive the `in-doubt` error response, and the handler doesn't run.
+    /// With `false`, a retry runs the handler again after a crash, a panic, a lost lock or a
+    /// response that isn't [saved](Self::save_if), such as a 500. Choose this if the handler is safe
+    /// to repeat, for example because it passes an idempotency key to your payment provider.
+    ///
+    /// With `true`, a failed request can leave its key *in doubt*, meaning that the work may or may
+    /// not have been done. Until the [in-doubt state expires](Self::keep_doubt), retries receive the
+    /// `in-doubt` error response, and the handler doesn't run.
     ///
     /// A key is left in doubt by a crash, a panic, a lost lock, or a response that is neither saved
     /// nor [definite](Self::definite).
     ///
     /// A response that leaves the key in doubt never has a `Retry-After` header. If the handler returns
     /// a retryable [`LockError`], such as `Busy`, the client receives `in-doubt` instead.
-    pub fn at_most_once(self, at_most_once: bool) -> Self {
-        Self {
-            at_most_once,
-            ..self
+    pub fn at_most_once(mut self, at_most_once: bool) -> IdempotencyLayer {
+        self.config.at_most_once = at_most_once;
+        IdempotencyLayer {
+            config: self.config,
+            choice: PhantomData,
         }
     }
 
@@ -211,12 +244,9 @@ impl IdempotencyLayer {
     ///
     /// If nobody resolves the key within this time, a retry runs the handler again. The duration
     /// must be between 1 s and 365 days. The default is the duration of [`keep`](Self::keep).
-    pub fn keep_doubt(self, keep: Duration) -> Self {
-        Self {
-            at_most_once: true,
-            keep_doubt: Some(keep),
-            ..self
-        }
+    pub fn keep_doubt(mut self, keep: Duration) -> IdempotencyLayer {
+        self.config.keep_doubt = Some(keep);
+        self.at_most_once(true)
     }
 
     /// Sets which responses are *definite*, meaning that the handler had no effect. Also enables
@@ -231,35 +261,28 @@ impl IdempotencyLayer {
     /// - Any response created from a [`LockError`], because the handler may have done some work
     ///   before it failed to acquire the lock.
     pub fn definite(
-        self,
+        mut self,
         is_definite: impl Fn(&response::Parts) -> bool + Send + Sync + 'static,
-    ) -> Self {
-        Self {
-            at_most_once: true,
-            definite: Arc::new(is_definite),
-            ..self
-        }
+    ) -> IdempotencyLayer {
+        self.config.definite = Arc::new(is_definite);
+        self.at_most_once(true)
     }
 
     /// Sets the maximum size of a request body, in bytes.
     ///
     /// The layer responds with 413 if the body is larger. The default is 2 MiB.
-    pub fn max_request(self, bytes: usize) -> Self {
-        Self {
-            max_request: bytes,
-            ..self
-        }
+    pub fn max_request(mut self, bytes: usize) -> Self {
+        self.config.max_request = bytes;
+        self
     }
 
     /// Sets the URL at which your API documents its use of `Idempotency-Key`.
     ///
     /// The layer adds this URL to its error responses in a `Link` header, as the IETF draft
     /// recommends. By default, there is no link.
-    pub fn documentation(self, url: Uri) -> Self {
-        Self {
-            documentation: Some(url),
-            ..self
-        }
+    pub fn documentation(mut self, url: Uri) -> Self {
+        self.config.documentation = Some(url);
+        self
     }
 
     /// Sets the maximum size of a response body that the layer saves, in bytes.
@@ -270,11 +293,9 @@ impl IdempotencyLayer {
     /// the layer only records that the handler responded, and a retry receives 500.
     ///
     /// This setting doesn't affect [`SavedResponse::of`], which always uses the default limit.
-    pub fn max_response(self, bytes: usize) -> Self {
-        Self {
-            max_response: bytes,
-            ..self
-        }
+    pub fn max_response(mut self, bytes: usize) -> Self {
+        self.config.max_response = bytes;
+        self
     }
 
     /// Sets which responses are saved.
@@ -284,14 +305,16 @@ impl IdempotencyLayer {
     ///
     /// If a response isn't saved, a retry runs the handler again, unless `at_most_once` has left
     /// the key in doubt.
+    ///
+    /// GraphQL and JSON-RPC report failures with the status 200, so the default saves those too. To
+    /// exclude a failure, have the handler add an extension to its response, and check for that
+    /// extension here.
     pub fn save_if(
-        self,
+        mut self,
         save_if: impl Fn(&response::Parts) -> bool + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            save_if: Arc::new(save_if),
-            ..self
-        }
+        self.config.save_if = Arc::new(save_if);
+        self
     }
 
     /// Sets which parts of a retry must match the first request, in addition to the method and
@@ -332,13 +355,11 @@ impl IdempotencyLayer {
     /// assert_ne!(of("--a\r\n\r\n7\r\n--a--"), of("--a\r\n\r\n8\r\n--a--"));
     /// ```
     pub fn fingerprint<T: AsRef<[u8]>>(
-        self,
+        mut self,
         of: impl Fn(&Parts, &[u8]) -> T + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            fingerprint: Arc::new(move |head, body| Sha256::digest(of(head, body)).into()),
-            ..self
-        }
+        self.config.fingerprint = Arc::new(move |head, body| Sha256::digest(of(head, body)).into());
+        self
     }
 
     /// Checks that the options are valid and that the store can save results. Returns the layer
@@ -353,7 +374,7 @@ impl IdempotencyLayer {
     /// Returns [`LockError::InvalidOption`] if either check fails, or [`LockError::InvalidKey`] if
     /// the layer's name is too long.
     pub fn check(self) -> Result<Self, LockError> {
-        self.validate().map(|()| self)
+        self.config.validate().map(|()| self)
     }
 }
 
@@ -378,10 +399,10 @@ fn is_refusal(response: &response::Parts) -> bool {
     response.status.is_client_error() && !matches!(response.status.as_u16(), 408 | 499)
 }
 
-impl fmt::Debug for IdempotencyLayer {
+impl<Choice> fmt::Debug for IdempotencyLayer<Choice> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("IdempotencyLayer")
-            .field("name", &self.name)
+            .field("name", &self.config.name)
             .finish_non_exhaustive()
     }
 }

@@ -20,6 +20,17 @@ pub(super) type BoxError = Box<dyn Error + Send + Sync>;
 
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
+/// Returns whether a request uses gRPC or one of its variants, such as `application/grpc+proto` or
+/// `application/grpc-web`.
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+    const GRPC: &[u8] = b"application/grpc";
+
+    headers.get_all(CONTENT_TYPE).iter().any(|content_type| {
+        let start = content_type.as_bytes().get(..GRPC.len());
+        start.is_some_and(|start| start.eq_ignore_ascii_case(GRPC))
+    })
+}
+
 /// Returns the key from the `Idempotency-Key` header, which must occur exactly once.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Vec<u8>, Problem> {
     let mut values = headers.get_all(IDEMPOTENCY_KEY).iter();

@@ -1,6 +1,7 @@
 //! Tests `IdempotencyLayer` by sending requests to axum processes over TCP.
 
 mod at_most_once;
+mod choice;
 mod errors;
 mod fingerprints;
 mod format;
@@ -8,6 +9,7 @@ mod format;
 pub(crate) mod hang_ups;
 #[path = "../../src/http/key.rs"]
 mod key;
+mod protocols;
 mod retries;
 pub(crate) mod service;
 #[cfg(feature = "postgres")]

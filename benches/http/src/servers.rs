@@ -72,7 +72,7 @@ pub(crate) async fn distlock(url: String) -> SocketAddr {
     let layer = IdempotencyLayer::new(locks, "api", |head| {
         Some(head.headers.get("cookie")?.to_str().ok()?.to_owned())
     });
-    serve(routes().route_layer(layer)).await
+    serve(routes().route_layer(layer.at_most_once(false))).await
 }
 
 /// Starts a server with `axum-idempotent`. That crate stores responses in a session, so we add a

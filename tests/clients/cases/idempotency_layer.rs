@@ -9,7 +9,8 @@ use crate::app::App;
 use crate::body::{Error, work};
 
 pub(crate) async fn run(app: App) -> Result<Response<Body>, Error> {
-    let layer = IdempotencyLayer::new(app.locks, "api", |_| Some("customer".to_owned()));
+    let layer = IdempotencyLayer::new(app.locks, "api", |_| Some("customer".to_owned()))
+        .at_most_once(false);
     let service = layer.layer(service_fn(move |_| handle(app.api.clone())));
 
     let request = Request::post("/")

@@ -24,7 +24,8 @@ async fn send(
     key: &str,
     response: impl Fn() -> Response<Body> + Clone + Send + 'static,
 ) -> Parts {
-    let layer = IdempotencyLayer::new(locks.clone(), "api", |_| Some("42".to_owned()));
+    let layer =
+        IdempotencyLayer::new(locks.clone(), "api", |_| Some("42".to_owned())).at_most_once(false);
     let service = layer.layer(service_fn(move |_| {
         std::future::ready(Ok::<_, Infallible>(response()))
     }));

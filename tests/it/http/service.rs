@@ -52,6 +52,7 @@ pub(super) fn layer(locks: &LockManager) -> IdempotencyLayer {
         Some(String::from_utf8_lossy(head.headers.get("customer")?.as_bytes()).into_owned())
     };
     IdempotencyLayer::new(locks.clone(), "api", customer)
+        .at_most_once(false)
         .max_request(LIMIT)
         .max_response(LIMIT)
 }

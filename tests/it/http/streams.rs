@@ -22,6 +22,7 @@ const LIMIT: usize = 10;
 
 fn layer() -> IdempotencyLayer {
     IdempotencyLayer::new(LockManager::in_memory(), "api", |_| Some("42".to_owned()))
+        .at_most_once(false)
         .max_response(LIMIT)
         .wait(LONG)
 }
@@ -262,6 +263,7 @@ fn an_invalid_option_is_reported_before_any_request() {
 #[tokio::test]
 async fn a_problem_response_links_to_the_documentation() {
     let layer = IdempotencyLayer::new(LockManager::in_memory(), "api", |_| None)
+        .at_most_once(false)
         .documentation("https://shop.example/retries".parse().unwrap());
     assert_eq!(
         send(&layer, Method::POST, None).await.headers()["link"],

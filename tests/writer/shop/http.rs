@@ -30,6 +30,8 @@ pub(super) async fn post(locks: &LockManager, key: &'static str, cents: u32) -> 
         ready(Ok::<_, Infallible>(response.unwrap()))
     });
     let layer = IdempotencyLayer::new(locks.clone(), "api", |_| Some("42".to_owned()));
+    #[cfg(not(before = "marks"))]
+    let layer = layer.at_most_once(false);
     let service = layer.wait(MINUTE).layer(handler);
 
     let request = Request::post("/payments?v=2")

@@ -342,7 +342,9 @@ async fn a_borrowing_function_does_not_warn_if_cancellation_is_prevented_or_allo
         let handler = post(async || quiet_in_an_idempotency_layer("7").await.unwrap());
         let layer = IdempotencyLayer::new(locks.clone(), "api", |_| Some("1".to_owned()));
         let request = Request::post("/").header("idempotency-key", "a");
-        let router = Router::new().route("/", handler).layer(layer);
+        let router = Router::new()
+            .route("/", handler)
+            .layer(layer.at_most_once(false));
         let response = router.oneshot(request.body(Body::empty()).unwrap());
         assert!(response.await.unwrap().status().is_success());
 

@@ -22,8 +22,9 @@ const SCOPE: &str = "customer";
 /// Sends the HTTP request for an order, and logs the receipt to the journal. For odd-numbered
 /// orders, a concurrent duplicate request fails with 409 instead of waiting.
 pub(super) async fn post(worker: &Worker, order: u32, work: Work) -> Result<(), LockError> {
-    let layer =
-        IdempotencyLayer::new(worker.locks.clone(), "order", |_| Some(SCOPE.to_owned())).keep(KEEP);
+    let layer = IdempotencyLayer::new(worker.locks.clone(), "order", |_| Some(SCOPE.to_owned()))
+        .at_most_once(false)
+        .keep(KEEP);
     let layer = if order.is_multiple_of(2) {
         layer.wait(wait())
     } else {
