@@ -17,11 +17,13 @@ const CRATES: &[&str] = &[
     "distlock",
     "async_recursion",
     "async_trait",
+    "axum",
     "redis",
     "rstest",
     "serde",
     "tempfile",
     "tokio",
+    "tower",
     "tracing",
 ];
 

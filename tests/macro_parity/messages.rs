@@ -76,11 +76,15 @@ fn normalized(rendered: &str) -> String {
     text
 }
 
-/// Removes the line and column from a location. For the standard library, also removes the
-/// toolchain's folder.
+/// Removes the line and column from a location. For the standard library and for dependencies,
+/// also removes the folder in which they are installed.
 fn foreign_file(place: &str) -> &str {
     let file = place
         .split_once(".rs:")
         .map_or(place, |(stem, _)| &place[..stem.len() + ".rs".len()]);
+
+    if file.contains("/registry/") {
+        return file.rsplit_once("/src/").map_or(file, |(_, file)| file);
+    }
     file.split_once("/library/").map_or(file, |(_, file)| file)
 }
