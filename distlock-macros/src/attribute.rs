@@ -4,7 +4,7 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote};
 use syn::{Attribute, Meta, Path};
 
-use crate::check::{self, Spec, blocking, detach, once};
+use crate::check::{self, Spec, blocking, detach, once, rules};
 use crate::editor;
 use crate::errors::Errors;
 use crate::expand;
@@ -30,15 +30,19 @@ pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> Tok
         Err(error) => return failed(function::mocked(&item).unwrap_or(error), item),
     };
     let lower = take_locks(&mut function);
+    let mut errors = Errors::default();
 
     if editor::is_rust_analyzer() {
         // In rust-analyzer, any lock attributes below this one stay on the item and report their
-        // own errors, so check only this attribute.
-        let error = check_all(kind, args.clone(), Vec::new(), &function).err();
+        // own errors, so check only this attribute. The rules need to see all attributes, so they
+        // are left to the compiler.
+        let spec = check_all(kind, args.clone(), Vec::new(), &function, &mut errors);
+        check_signature(&function, spec.as_ref(), &mut errors);
+        let error = errors.or(()).err();
         return editor::expand(editor::Attribute::Lock(kind), args, &item, error);
     }
 
-    // Choose the item to emit if there is an error. Leave out any lock attributes below this one,
+    // Choose the item to emit if it can't be locked. Leave out any lock attributes below this one,
     // because `check_all` checks them too, and their errors would be reported twice.
     let kept = if lower.is_empty() {
         item.clone()
@@ -47,18 +51,29 @@ pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> Tok
     };
     let imports = use_imports(&lower, kind);
 
-    match check_all(kind, args.clone(), lower, &function) {
-        Ok(spec) => {
-            let krate = &spec.krate;
-            let name = Ident::new(kind.name(), Span::call_site());
-            let is_needed = |function: &_, instrument: &_| {
-                neighbours::must_come_first(function, instrument, &spec)
-            };
-            let reordered = neighbours::reordered(item, quote!(#krate::#name), args, is_needed);
-            reordered.unwrap_or_else(|| expand::expand(function, &spec, &imports))
-        }
-        Err(error) => failed(error, kept),
+    let mut spec = check_all(kind, args.clone(), lower, &function, &mut errors);
+    let is_lockable = check_signature(&function, spec.as_ref(), &mut errors);
+    if let Some(spec) = &mut spec {
+        spec.needlessly_allowed = rules::check(&function, spec, &mut errors);
     }
+
+    // Lock the function despite any other errors, because its body may use variables such as
+    // `lease`, and because the compiler can then report mistakes in its types too.
+    let errors = errors.into_items();
+    let Some(spec) = spec.filter(|_| is_lockable) else {
+        return quote!(#errors #kept);
+    };
+
+    let krate = &spec.krate;
+    let name = Ident::new(kind.name(), Span::call_site());
+    let is_needed =
+        |function: &_, instrument: &_| neighbours::must_come_first(function, instrument, &spec);
+
+    // After a reordering, this macro is invoked again, and reports the errors then.
+    neighbours::reordered(item, quote!(#krate::#name), args, is_needed).unwrap_or_else(|| {
+        let locked = expand::expand(function, &spec, &imports);
+        quote!(#errors #locked)
+    })
 }
 
 /// Removes the remaining lock attributes from a function, and returns them.
@@ -111,47 +126,48 @@ fn arguments(attr: &Attribute) -> TokenStream {
 }
 
 /// Checks this attribute and the `lower` ones on the same function, and merges them into one
-/// `Spec`.
+/// `Spec`. Returns `None` if a mistake hides what any of them means.
 fn check_all(
     kind: Kind,
     args: TokenStream,
     lower: Vec<Lower>,
     function: &Function,
-) -> syn::Result<Spec> {
-    let mut errors = Errors::default();
-    let mut specs = Vec::new();
-    for Lower { kind, args, .. } in lower {
-        match check_one(kind, args, function) {
-            Ok(spec) => specs.push(spec),
-            Err(error) => errors.push(error),
-        }
-    }
+    errors: &mut Errors,
+) -> Option<Spec> {
+    let top = check_one(kind, args, function, errors);
+    let lower: Vec<_> = lower
+        .into_iter()
+        .map(|Lower { kind, args, .. }| check_one(kind, args, function, errors))
+        .collect();
 
-    check::returned(function, &mut errors);
-    match check_one(kind, args, function) {
-        Ok(spec) => {
-            let spec = Spec {
-                lower: specs,
-                ..spec
-            };
-            check::bindings(spec.all(), None, &mut errors);
-            detach::check(function, &spec, &mut errors);
-            errors.or(spec)
-        }
-        Err(mut error) => {
-            if let Err(more) = errors.or(()) {
-                error.combine(more);
-            }
-            Err(error)
-        }
-    }
+    Some(Spec {
+        lower: lower.into_iter().collect::<Option<_>>()?,
+        ..top?
+    })
 }
 
-fn check_one(kind: Kind, args: TokenStream, function: &Function) -> syn::Result<Spec> {
+fn check_one(
+    kind: Kind,
+    args: TokenStream,
+    function: &Function,
+    errors: &mut Errors,
+) -> Option<Spec> {
     let mut args = Args::read(args);
     blocking::check(&mut args, function, kind);
     match kind {
-        Kind::Lock => check::check(args, function, kind),
-        Kind::Once => once::check(args, function),
+        Kind::Lock => check::check(args, function, kind, errors),
+        Kind::Once => once::check(args, function, errors),
     }
+}
+
+/// Checks that the function's types and variables suit its attributes, and returns whether they do.
+fn check_signature(function: &Function, top: Option<&Spec>, errors: &mut Errors) -> bool {
+    let earlier = errors.count();
+    check::returned(function, errors);
+    if let Some(top) = top {
+        check::bindings(top.all(), None, errors);
+        detach::check(function, top, errors);
+    }
+
+    errors.count() == earlier
 }

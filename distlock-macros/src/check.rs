@@ -12,6 +12,7 @@ pub(crate) mod at_most_once;
 pub(crate) mod blocking;
 pub(crate) mod detach;
 mod borrowing;
+pub(crate) mod rules;
 
 use quote::ToTokens;
 use syn::{Expr, Ident, Lit, Path, parse_quote};
@@ -66,6 +67,10 @@ pub(crate) struct Spec {
     pub(crate) fingerprint: Option<Fingerprint>,
     /// The parameters that are left out of the fingerprint on purpose.
     pub(crate) skipped: Vec<Ident>,
+    /// The rules that `allow(..)` confirms.
+    pub(crate) allowed: Vec<Ident>,
+    /// The confirmations of rules that don't apply. The top spec has those of all attributes.
+    pub(crate) needlessly_allowed: Vec<Ident>,
     pub(crate) at_most_once: Option<AtMostOnce>,
     /// The `on_drop` token of `on_drop = finish`, if present. Errors about the option point to it.
     pub(crate) finish_on_drop: Option<Ident>,
@@ -87,17 +92,42 @@ impl Spec {
 
     /// Returns the names that are used to build the call, before the body runs.
     pub(crate) fn mentions(&self) -> Mentions {
-        let mut mentions = Mentions::of(self.manager.to_token_stream());
+        let mut mentions = self.settings();
         mentions.add(self.name.to_token_stream());
-        mentions.add(self.fingerprint.iter().map(Fingerprint::tokens).collect());
+        mentions.extend(self.compared());
         mentions.extend(self.keys.mentions());
+        mentions
+    }
 
+    /// Returns the names that select the lock manager or set an option.
+    pub(crate) fn settings(&self) -> Mentions {
+        let mut mentions = Mentions::of(self.manager.to_token_stream());
         for (_, value) in &self.options {
             if let Value::Expression(expr) = value {
                 mentions.add(expr.to_token_stream());
             }
         }
         mentions
+    }
+
+    /// Returns the names that the fingerprint uses.
+    pub(crate) fn compared(&self) -> Mentions {
+        Mentions::of(self.fingerprint.iter().map(Fingerprint::tokens).collect())
+    }
+
+    /// Returns whether the attribute has `fingerprint = ()`.
+    pub(crate) fn compares_nothing(&self) -> bool {
+        matches!(
+            &self.fingerprint,
+            Some(Fingerprint::Expression(Expr::Tuple(unit))) if unit.elems.is_empty()
+        )
+    }
+
+    /// Returns whether the function can pass a lease to `postgres::hold` that covers the lock of
+    /// `spec`, which is this attribute or a lower one.
+    pub(crate) fn can_hold(&self, spec: &Spec) -> bool {
+        let has_lease = |spec: &Spec| spec.lease.is_some();
+        has_lease(spec) || spec.option("permits").is_none() && self.all().any(has_lease)
     }
 
     /// Returns the name and the value of an option, if it is given.
@@ -125,8 +155,16 @@ impl Spec {
     }
 }
 
-/// Validates the arguments of one attribute, and returns all errors together.
-pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Result<Spec> {
+/// Validates the arguments of one attribute, and adds all of its mistakes to `errors`.
+///
+/// Returns `None` if a mistake hides what the attribute means. An invalid value of an option such
+/// as `ttl` doesn't, so that the caller can continue to look for other mistakes.
+pub(crate) fn check(
+    mut args: Args,
+    function: &Function,
+    kind: Kind,
+    errors: &mut Errors,
+) -> Option<Spec> {
     // Check first whether the user wrote `name` instead of `key`, so that `key::check` doesn't also
     // report the key as missing.
     name_in_place_of_key(&mut args);
@@ -136,7 +174,10 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
     saving(&mut args);
     let at_most_once = at_most_once::check(&mut args);
 
+    let earlier = args.errors.count();
     let mut options = options::check(&mut args, OPTIONS);
+    let invalid_values = args.errors.count() - earlier;
+
     for words in [ON_LOST, RELEASE, MODE] {
         if let Some(word) = args.checked(words.option, |_, value| words.parse(value))
             && let Some(name) = args.name(words.option)
@@ -145,15 +186,8 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
         }
     }
     options::contradictions(&options, &mut args.errors);
-
-    if is_idempotent(&options)
-        && let Some(reference) = returning::output(&function.sig).and_then(types::saved_reference)
-    {
-        args.errors.at(
-            &reference,
-            "an idempotent function can't return a reference, because its result has to be saved; \
-             return an owned value",
-        );
+    if is_idempotent(&options) {
+        saved_reference(function, &mut args.errors);
     }
 
     let spec = Spec {
@@ -173,6 +207,8 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
             .checked("fingerprint", expression)
             .map(Fingerprint::Expression),
         skipped: fingerprint::skipped(&mut args, function),
+        allowed: rules::allowed(&mut args),
+        needlessly_allowed: Vec::new(),
         at_most_once,
         finish_on_drop: match args.checked("on_drop", |_, value| ON_DROP.parse(value)) {
             Some(Word::Finish) => args.name("on_drop"),
@@ -183,7 +219,24 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
         lower: Vec::new(),
     };
 
-    args.errors.or(spec)
+    let is_known = |name| args.is_present(name) == spec.option(name).is_some();
+    let is_understood = args.errors.count() == invalid_values
+        && ["idempotent", "permits", "min_hold", "backoff"]
+            .into_iter()
+            .all(is_known);
+
+    errors.append(args.errors);
+    is_understood.then_some(spec)
+}
+
+fn saved_reference(function: &Function, errors: &mut Errors) {
+    if let Some(reference) = returning::output(&function.sig).and_then(types::saved_reference) {
+        errors.at(
+            &reference,
+            "an idempotent function can't return a reference, because its result has to be saved; \
+             return an owned value",
+        );
+    }
 }
 
 /// Rejects the options that conflict with a shared lock. A conflict is reported even if a value is

@@ -86,6 +86,12 @@ fn every_argument_is_legal_with_one_of_the_prerequisites() {
     for word in words() {
         assert!(is_legal(&[&[&word]]), "{word}");
     }
+    assert!(is_legal(&[&["retry", "wait"]]));
+    assert!(is_legal(&[&[
+        "distributed_lock",
+        "idempotent",
+        "fingerprint"
+    ]]));
     assert!(!is_legal(&[&["permits", "idempotent"]]));
 }
 
@@ -106,10 +112,10 @@ fn rows() -> Vec<Row> {
 }
 
 /// Returns the names of the attributes and their arguments, with one entry for each keyword of an
-/// argument. Every row has `crate`, so the table doesn't list it.
+/// argument. Every row has `crate` and `allow`, so the table doesn't list them.
 fn words() -> Vec<String> {
     let mut words = vec!["distributed_lock".to_owned(), "once".to_owned()];
-    for name in LOCK.all().filter(|name| *name != "crate") {
+    for name in LOCK.all().filter(|name| !["crate", "allow"].contains(name)) {
         match [ON_LOST, ON_DROP, RELEASE, MODE]
             .iter()
             .find(|it| it.option == name)
@@ -140,7 +146,8 @@ fn is_legal(attributes: &[&[&str]]) -> bool {
             words.extend(is_blocking.then_some("blocking"));
             words.extend((!words.contains("keys")).then_some("key"));
 
-            let arguments: String = words.into_iter().filter_map(argument).collect();
+            let mut arguments: String = words.into_iter().filter_map(argument).collect();
+            arguments.push_str("allow(parameter_is_ignored, retry_overrides_wait)");
             let expanded = attribute(kind, arguments.parse().unwrap(), function.parse().unwrap());
             !expanded.to_string().contains("compile_error")
         })

@@ -26,6 +26,7 @@ use syn::parse::Parser;
 use self::arguments::Argument;
 use self::choice::{blank, choice};
 use self::hover::{JOB_PAGE, LOCK_PAGE, describe};
+use crate::check::rules;
 use crate::expand::returned;
 use crate::kind::Kind;
 use crate::parse::function::Function;
@@ -171,6 +172,7 @@ fn value(
     let output = returned(function).map_or_else(|| quote!(()), ToTokens::into_token_stream);
     match name.to_string().as_str() {
         "lease" | "fencing_token" | "due" | "crate" => TokenStream::new(),
+        "allow" => allowed_rules(value),
         "definite" => definite(value, &output),
         "or_else" => quote_mixed! {
             ::core::option::Option::None::<#private::LockError>.map::<#output, _>(#value);
@@ -180,6 +182,17 @@ fn value(
             quote_mixed!(let _ = (#value);)
         }
     }
+}
+
+/// Generates the code that lets rust-analyzer complete the rules in `allow(..)`.
+fn allowed_rules(value: &TokenStream) -> TokenStream {
+    let list = syn::parse2::<Group>(value.clone()).map(|list| list.stream());
+    let written = arguments::split(list.unwrap_or_default()).into_iter();
+
+    let offered: Vec<_> = rules::names().collect();
+    choice(&offered, written.map(|rule| rule.name), |rule| {
+        describe(rule, LOCK_PAGE)
+    })
 }
 
 /// Generates a match on the function's result, with the pattern and the guard in `value`.

@@ -112,7 +112,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
         index,
         leases: leases.get(index).map_or(&[], Vec::as_slice),
         position: stack::position(spec, index, function.shape),
-        can_hold: stack::can_hold(spec, of),
+        can_hold: spec.can_hold(of),
         is_saved: spec.all().any(Spec::is_idempotent),
         may_detach: on_drop.is_some(),
         // Only the innermost call knows whether the function has started.

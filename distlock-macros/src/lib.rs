@@ -6,6 +6,7 @@
 //!
 //! 1. `parse` reads the arguments and the annotated item.
 //! 2. `check` validates both and builds a `Spec`. It collects all errors and reports them together.
+//!    Its `rules` also reject valid arguments that would return a wrong result.
 //! 3. `expand` generates the function. This stage can't fail.
 //!
 //! In rust-analyzer, `editor` runs instead of `expand`.

@@ -114,13 +114,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     }
 
     let mut errors = std::mem::take(&mut args.errors);
-    let spec = match check::check(args, &function, Kind::Lock) {
-        Ok(spec) => Some(spec),
-        Err(error) => {
-            errors.push(error);
-            None
-        }
-    };
+    let spec = check::check(args, &function, Kind::Lock, &mut errors);
 
     check::bindings(
         spec.iter(),

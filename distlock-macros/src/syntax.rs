@@ -3,5 +3,7 @@
 pub(crate) mod returning;
 pub(crate) mod params;
 pub(crate) mod mentions;
+pub(crate) mod usage;
+pub(crate) mod naming;
 pub(crate) mod types;
 pub(crate) mod hygiene;

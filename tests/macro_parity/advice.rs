@@ -20,18 +20,16 @@ fn said(attributes: &str, parameters: &str) -> String {
         .rendered()
 }
 
-/// Asserts that the function triggers a warning that contains `advice`. Also checks that the
-/// warning can be silenced, and that `#![deny(warnings)]` turns it into an error.
-fn assert_warns(attributes: &str, parameters: &str, advice: &str) {
-    let text = said(attributes, parameters);
-    assert!(
-        text.starts_with("error: use of deprecated") && text.contains(advice),
-        "{attributes} {parameters}: {text}"
-    );
-    assert_eq!(
-        said(&format!("{attributes} #[allow(deprecated)]"), parameters),
-        ""
-    );
+/// Asserts that the function breaks a rule, with an error that contains `advice`. Also checks that
+/// the confirmation in the error makes it compile, and that a lint level doesn't.
+fn assert_rejects(attributes: &str, parameters: &str, advice: &str) {
+    let text = said(&format!("{attributes} #[allow(deprecated)]"), parameters);
+    assert!(text.contains(advice), "{attributes} {parameters}: {text}");
+
+    let (_, rule) = text.split_once("add `allow(").unwrap();
+    let (rule, _) = rule.split_once(')').unwrap();
+    let confirmed = attributes.replacen("(key", &format!("(allow({rule}), key"), 1);
+    assert_eq!(said(&confirmed, parameters), "");
 }
 
 fn lock(arguments: &str) -> String {
@@ -39,14 +37,14 @@ fn lock(arguments: &str) -> String {
 }
 
 #[test]
-fn a_borrowed_transaction_parameter_triggers_a_warning() {
+fn a_borrowed_transaction_parameter_is_rejected() {
     for parameter in [
         "tx: &mut Transaction<'_, u8>",
         "tx: &Transaction<'_>",
         "tx: &DatabaseTransaction",
         "tx: Option<&mut Tx<'_>>",
     ] {
-        assert_warns(&lock(""), parameter, "Move the attribute");
+        assert_rejects(&lock(""), parameter, "Move the attribute");
     }
 
     assert_eq!(said(&lock(""), "tx: Tx<'_>"), "");
@@ -65,23 +63,23 @@ fn one_attributes_lease_covers_the_locks_of_the_others_but_not_their_results() {
 }
 
 #[test]
-fn a_recover_that_uses_the_callers_transaction_without_the_lease_triggers_a_warning() {
+fn a_recover_that_uses_the_callers_transaction_without_the_lease_is_rejected() {
     let with_recover = |arguments: &str| {
         let find = "async fn find(_: impl Sized) -> Result<Option<()>, LockError> { Ok(None) }";
         let options = format!(r#"lease = lease, recover = find({arguments}), settle = "1m""#);
-        format!(r#"{find} #[once(key = "k", global, skip(tx), {options})]"#)
+        format!(r#"{find} #[once(key = "k", global, idempotent = "1h", skip(tx), {options})]"#)
     };
 
     let transaction = "tx: &mut Tx<'_>";
-    assert_warns(&with_recover("&*tx"), transaction, "Pass the lease");
+    assert_rejects(&with_recover("&*tx"), transaction, "Pass the lease");
     assert_eq!(said(&with_recover("(&*tx, &lease)"), transaction), "");
     assert_eq!(said(&with_recover("7"), transaction), "");
 }
 
 #[test]
-fn combining_retry_with_wait_triggers_a_warning() {
-    assert_warns(&lock(r#"wait = "5s", retry = 3"#), "", "Remove `retry`");
-    assert_warns(&lock(r#"wait = "5s", retry = 0"#), "", "Remove `retry`");
+fn combining_retry_with_wait_is_rejected() {
+    assert_rejects(&lock(r#"wait = "5s", retry = 3"#), "", "Remove `retry`");
+    assert_rejects(&lock(r#"wait = "5s", retry = 0"#), "", "Remove `retry`");
 
     assert_eq!(said(&lock(r#"wait = "5s""#), ""), "");
     assert_eq!(said(&lock(r#"wait = "0s", retry = 0"#), ""), "");
@@ -97,18 +95,46 @@ fn combining_retry_with_wait_triggers_a_warning() {
 }
 
 #[test]
-fn building_a_once_key_from_a_hash_set_triggers_a_warning() {
-    let batch = "id: u8, ids: HashSet<u8>";
-    assert_warns("#[once(keys = &ids)]", batch, "one key that identifies");
-    assert_warns("#[once(keys = &ids)]", batch, r#"keys = .., wait = "30s""#);
-    let stacked = r#"#[once(key = "batch:<id>")] #[distributed_lock(keys = &ids, wait = "30s")]"#;
-    assert_eq!(said(stacked, batch), "");
-    assert_eq!(said("#[once(keys = vec![a, b])]", "a: u8, b: u8"), "");
+fn building_a_once_key_from_a_hash_set_is_rejected() {
+    let list = r#"#[once(keys = &ids, idempotent = "1h")]"#;
+    assert_rejects(list, "ids: HashSet<u8>", "`BTreeSet`");
+    assert_eq!(said(list, "ids: BTreeSet<u8>"), "");
 
-    let whole = r#"#[once(key = "batch:{ids:?}")]"#;
-    assert_warns(whole, "ids: HashSet<u8>", "`BTreeSet`");
+    let whole = r#"#[once(key = "batch:{ids:?}", idempotent = "1h")]"#;
+    assert_rejects(whole, "ids: HashSet<u8>", "`BTreeSet`");
     assert_eq!(said(whole, "ids: BTreeSet<u8>"), "");
-    assert_eq!(said("#[once(key = ids[&1])]", "ids: HashMap<u8, u8>"), "");
+
+    let entry = r#"#[once(key = ids[&1], idempotent = "1h")]"#;
+    assert_eq!(said(entry, "ids: HashMap<u8, u8>"), "");
+}
+
+#[test]
+fn a_parameter_is_rejected_only_in_the_builds_that_have_it() {
+    let saving = lock(r#"idempotent = "1h""#);
+    for (attribute, parameter, advice) in [
+        (&saving, "cents: u64", "Add `fingerprint = cents`"),
+        (&saving, "tx: &mut Tx<'_>", "after a rollback"),
+        (&lock(""), "tx: &mut Tx<'_>", "Move the attribute"),
+    ] {
+        assert_rejects(attribute, &format!("#[cfg(true)] {parameter}"), advice);
+        assert_eq!(said(attribute, &format!("#[cfg(false)] {parameter}")), "");
+    }
+
+    // These must compile in both kinds of build, without a warning about either.
+    for confirmation in ["skip(cents)", "allow(parameter_is_ignored)"] {
+        let attribute = lock(&format!(r#"idempotent = "1h", {confirmation}"#));
+        assert_eq!(said(&attribute, "#[cfg(true)] cents: u64"), "");
+        assert_eq!(said(&attribute, "#[cfg(false)] cents: u64"), "");
+    }
+}
+
+#[test]
+fn the_windows_that_the_error_for_once_suggests_compile() {
+    let text = said("#[once(key = a)]", "a: u8");
+    for window in [r#"idempotent = "30d""#, r#"idempotent = "24h""#] {
+        assert!(text.contains(window), "{text}");
+        assert_eq!(said(&format!("#[once(key = a, {window})]"), "a: u8"), "");
+    }
 }
 
 #[test]
@@ -166,8 +192,14 @@ fn the_fix_suggested_by_each_error_compiles() {
             r#"key = a)] #[distributed_lock(key = "provider", global, wait = "30s", permits = 3"#,
         ),
     ] {
-        let [wrong, right] =
-            [wrong, right].map(|it| said(&format!("#[once({it})]"), "a: u8, b: u8"));
+        let [wrong, right] = [wrong, right].map(|arguments| {
+            let window = if arguments.contains("idempotent") {
+                ""
+            } else {
+                r#"idempotent = "1h","#
+            };
+            said(&format!("#[once({window} {arguments})]"), "a: u8, b: u8")
+        });
         assert!(wrong.contains(advice), "{wrong}");
         assert_eq!(right, "");
     }
@@ -234,15 +266,15 @@ fn a_lock_below_a_schedule_is_rejected_with_advice_for_its_kind() {
     let text = said(&format!("{job} {}", lock("")), "");
     assert!(text.contains("put this attribute above"), "{text}");
 
-    let once = r#"#[distlock::once(key = "k", global)]"#;
+    let once = r#"#[distlock::once(key = "k", global, idempotent = "1h")]"#;
     let text = said(&format!("{job} {once}"), "");
     assert!(text.contains("a separate `#[once]` function"), "{text}");
 }
 
 #[test]
-fn a_saved_result_above_a_schedule_warns_that_later_runs_do_nothing() {
-    let once = r#"#[distlock::once(key = "k", global)]"#;
+fn a_saved_result_above_a_schedule_is_rejected() {
+    let once = r#"#[distlock::once(key = "k", global, idempotent = "1h")]"#;
     let job = r#"#[distlock::scheduled(key = "job", every = "1h")]"#;
-    assert_warns(&format!("{once} {job}"), "", "without doing anything");
+    assert_rejects(&format!("{once} {job}"), "", "without doing anything");
     assert_eq!(said(&format!("{} {job}", lock("")), ""), "");
 }

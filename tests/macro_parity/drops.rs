@@ -131,7 +131,7 @@ async fn moved(
     c.len()
 }
 
-#[distlock::once(key = "k:{a.0}", skip(a, b, c, pair))]
+#[distlock::once(key = "k:{a.0}", skip(a, b, c, pair), idempotent = "24h")]
 async fn moved_once(
     a: Loud,
     b: Loud,

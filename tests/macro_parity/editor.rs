@@ -49,6 +49,9 @@ const COMPLETIONS: &[(&str, &str)] = &[
     ("once(definite = error if error.§)", "is_declined"),
     ("once(skip(or§))", "order"),
     ("once(skip(§))", "order"),
+    ("once(key = order.number, idem§)", "idempotent"),
+    ("once(allow(§))", "job_is_replayed"),
+    ("once(allow(key_is_unordered, job§))", "job_is_replayed"),
     ("once(fingerprint = (order.number, order.§))", "cents"),
     ("distributed_lock(key = §)", "order"),
     ("distributed_lock(key = order.§)", "number"),
@@ -194,7 +197,7 @@ fn hover_text_is_the_same_with_and_without_the_attribute() {
 #[ignore = "needs rust-analyzer"]
 fn renaming_a_parameter_updates_the_attribute() {
     let mut editor = editor();
-    let code = "#[once(key = order.number, skip(order))]
+    let code = "#[once(key = order.number, skip(order), idempotent = CONSTANT_WAIT)]
         async fn pay(§order: Order) -> Result<u64, PayError> { Ok(order.cents) }";
 
     let cursor = type_in(&mut editor, code);

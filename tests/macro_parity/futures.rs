@@ -31,7 +31,7 @@ async fn body_with_or_else<const N: usize>() -> Result<u8, LockError> {
     Ok(bytes.iter().copied().fold(0, u8::wrapping_add))
 }
 
-#[distlock::once(key = "sized")]
+#[distlock::once(key = "sized", idempotent = "24h")]
 async fn body_once<const N: usize>() -> Result<u8, LockError> {
     let bytes = std::hint::black_box([1; N]);
     std::future::ready(()).await;

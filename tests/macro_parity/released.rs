@@ -1,11 +1,13 @@
 //! Tests that programs written for the last release still compile, apart from the breaks that the
-//! changelog announces. The programs are taken from the repository's history.
+//! changelog announces. The programs are taken from the repository's history, and are upgraded with
+//! the `edits` that the changelog asks for.
 //!
 //! These tests cover what `cargo-semver-checks` can't: the attributes' arguments, the names that
 //! `distlock` re-exports, and the Cargo features.
 
 #[path = "../../xtask/src/promises/changelog.rs"]
 mod changelog;
+mod edits;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,6 +16,7 @@ use std::process::Command;
 
 use self::changelog::tests::announcing;
 use self::changelog::{Announced, HOW_TO_ANNOUNCE, RELEASED};
+use self::edits::{BUILDER, EDITS, Edit};
 use crate::compiler::{Compiler, Diagnostics, RUSTC, check_each, programs, root};
 
 const LENIENT: Compiler<'_> = Compiler {
@@ -29,11 +32,50 @@ fn programs_of_the_last_release_have_only_announced_errors() {
     let copy = tempfile::tempdir().unwrap();
     let files = write_programs(copy.path());
 
-    let announced = announced();
+    let announced = without_edits(announced());
     let errors = check_each(&files, |file| {
-        unannounced_errors(&LENIENT.program(copy.path(), file), &announced)
+        let errors = compile_upgraded(copy.path(), file, EDITS.iter());
+        unannounced_errors(&errors, &announced)
     });
     assert!(errors.is_empty(), "{}\n{HOW_TO_ANNOUNCE}", errors.concat());
+}
+
+#[test]
+fn each_edit_is_announced() {
+    let Announced(items) = announced();
+    for Edit { item, .. } in EDITS {
+        let is_listed = items.iter().any(|it| it == item);
+        assert!(is_listed, "`{item}` isn't announced. {HOW_TO_ANNOUNCE}");
+    }
+}
+
+#[test]
+fn each_edit_is_needed() {
+    let copy = tempfile::tempdir().unwrap();
+    let files = write_programs(copy.path());
+
+    let announced = without_edits(announced());
+    for Edit { item, apply } in EDITS {
+        let needs_edit = |file: &PathBuf| {
+            let code = fs::read_to_string(copy.path().join(file)).unwrap();
+            let others = EDITS.iter().filter(|other| other.item != *item);
+            let errors = || compile_upgraded(copy.path(), file, others);
+            apply(&code) != code && !unannounced_errors(&errors(), &announced).is_empty()
+        };
+        assert!(
+            files.iter().any(needs_edit),
+            "no program needs the edit for `{item}`"
+        );
+    }
+}
+
+#[test]
+fn an_item_with_an_edit_excuses_no_error() {
+    let errors = LENIENT.library("#[distlock::once(key = id)] async fn pay(id: u8) -> Result<(), distlock::LockError> { Ok(()) }");
+    assert!(unannounced_errors(&errors, &announcing("`once`")).is_empty());
+
+    let announced = without_edits(announcing("`once`"));
+    assert_eq!(unannounced_errors(&errors, &announced).len(), 1);
 }
 
 #[test]
@@ -82,6 +124,27 @@ fn announced() -> Announced {
     Announced::parse(&fs::read_to_string(root().join("CHANGELOG.md")).unwrap())
 }
 
+/// Returns the announcements that excuse an error, which are those that no edit follows.
+fn without_edits(Announced(mut items): Announced) -> Announced {
+    items.retain(|item| EDITS.iter().all(|edit| edit.item != item));
+    Announced(items)
+}
+
+/// Makes the edits in a copy of `file`, and compiles that copy.
+fn compile_upgraded<'a>(
+    folder: &Path,
+    file: &Path,
+    edits: impl Iterator<Item = &'a Edit>,
+) -> Diagnostics {
+    let code = fs::read_to_string(folder.join(file)).unwrap();
+    let code = edits.fold(code, |code, edit| (edit.apply)(&code));
+
+    let name = format!("upgraded_{}", file.file_name().unwrap().display());
+    let upgraded = file.with_file_name(name);
+    fs::write(folder.join(&upgraded), code).unwrap();
+    LENIENT.program(folder, &upgraded)
+}
+
 fn unannounced_errors(errors: &Diagnostics, announced: &Announced) -> Vec<String> {
     errors
         .with_subjects()
@@ -124,6 +187,7 @@ fn write_programs(folder: &Path) -> Vec<PathBuf> {
             .current_dir(folder),
     );
     fs::write(folder.join("examples/names.rs"), imports_of_reexports()).unwrap();
+    fs::write(folder.join("examples/builder.rs"), BUILDER).unwrap();
 
     // Skip the shapes that haven't changed, because `lints.rs` compiles the current ones.
     let mut shapes = programs(folder, SHAPES);

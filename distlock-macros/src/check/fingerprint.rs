@@ -38,9 +38,12 @@ pub(crate) enum Comparison {
     /// The parameter is compared, so its type has to be serializable.
     Required,
     /// The parameter appears in the key, but is compared anyway because the key might contain only
-    /// part of its value. If its type doesn't implement `Serialize`, we only warn, so that existing
-    /// programs still compile.
+    /// part of its value. If its type doesn't implement `Serialize`, we only warn, because
+    /// the `Display` output of a type such as `Sku` usually is its whole value.
     InKey,
+    /// Like `InKey`, but the body reads an amount from the parameter, so its type has to be
+    /// serializable.
+    AmountInKey,
     /// Like `InKey`, but the type's name suggests an ID, so we don't warn if it doesn't implement
     /// `Serialize`.
     IdInKey,
@@ -63,7 +66,10 @@ impl Parameter {
     /// value to compare the other secrets with those of an earlier call that didn't skip it.
     pub(crate) fn is_read(&self) -> bool {
         match self.comparison {
-            Comparison::Required | Comparison::InKey | Comparison::IdInKey => true,
+            Comparison::Required
+            | Comparison::InKey
+            | Comparison::AmountInKey
+            | Comparison::IdInKey => true,
             Comparison::Needless => false,
             Comparison::Skipped => self.is_secret(),
         }

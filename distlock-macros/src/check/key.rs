@@ -2,8 +2,8 @@
 //!
 //! A key is either a template, whose placeholders must name parameters, or an arbitrary expression.
 
-use proc_macro2::Span;
-use quote::ToTokens;
+use proc_macro2::{Span, TokenStream};
+use quote::{ToTokens, quote};
 use syn::{Expr, ExprArray, Type};
 
 use crate::check::unfilled;
@@ -54,6 +54,16 @@ impl Keys {
             mentions.add(value.to_token_stream());
         }
         mentions
+    }
+
+    /// Returns the code that computes the keys.
+    pub(crate) fn tokens(&self) -> TokenStream {
+        if let Keys::Expression(keys) = self {
+            return keys.to_token_stream();
+        }
+
+        let values = self.values();
+        quote!(#(#values),*)
     }
 
     /// Returns the expressions and placeholders of the individually written keys.

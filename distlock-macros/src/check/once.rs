@@ -7,21 +7,33 @@ use syn::{Expr, parse_quote};
 use crate::check::fingerprint::{Comparison, Fingerprint, Parameter};
 use crate::check::key::Key;
 use crate::check::{self, Spec, borrowing, options};
+use crate::errors::Errors;
 use crate::kind::Kind;
 use crate::parse::args::Args;
 use crate::parse::function::{Binding, Function};
 use crate::parse::template::placeholders;
 use crate::parse::words::{MODE, Word};
 use crate::syntax::returning::Shape;
-use crate::syntax::types;
+use crate::syntax::usage::{self, Use};
+use crate::syntax::{naming, types};
+
+const MISSING_WINDOW: &str = "`#[once]` needs `idempotent`, which sets how long the result is kept \
+    before the same key can run the function again. Choose a time that covers the latest possible \
+    retry, as in `idempotent = \"30d\"`, and put the period in the key of recurring work, as in \
+    `key = \"digest:<user>:<day>\"`. `idempotent = \"24h\"` keeps the behavior of earlier versions";
 
 /// Fills in the defaults of `#[once]`, and then validates its arguments.
-pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
+pub(crate) fn check(mut args: Args, function: &Function, errors: &mut Errors) -> Option<Spec> {
     reject_conflicts(&mut args);
+
+    // Continue with any window, so that the other mistakes are reported too.
+    if !args.is_present("idempotent") {
+        errors.missing(MISSING_WINDOW);
+        args.or_default("idempotent", parse_quote!("1s"));
+    }
 
     let flag = Ident::new("at_most_once", Span::call_site());
     args.names.entry(flag.to_string()).or_insert(Some(flag));
-    args.or_default("idempotent", parse_quote!("24h"));
     args.or_default("keep_doubt", parse_quote!("365d"));
 
     // Default to `on_drop = finish`, with two exceptions. A blocking call can't be dropped. A call
@@ -32,17 +44,17 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
         args.or_default("on_drop", parse_quote!(finish));
     }
 
-    let mut spec = check::check(args, function, Kind::Once)?;
+    let mut spec = check::check(args, function, Kind::Once, errors)?;
     spec.relies_on_caller = relies_on_caller;
     if spec.fingerprint.is_none() {
         spec.fingerprint = Some(Fingerprint::Parameters(parameters(function, &spec)));
     }
 
-    Ok(spec)
+    Some(spec)
 }
 
 /// Rejects the arguments that conflict with a saved result. `#[once]` needs its own messages,
-/// because the usual ones mention `idempotent`, which the user didn't write.
+/// because the usual ones suggest that `idempotent` could be left out.
 fn reject_conflicts(args: &mut Args) {
     let is_read = args
         .value("mode")
@@ -88,6 +100,8 @@ fn parameters(function: &Function, spec: &Spec) -> Vec<Parameter> {
             Comparison::Needless
         } else if ty.is_some_and(types::is_plain_value) {
             Comparison::IdInKey
+        } else if reads_amount(function, &binding.name) {
+            Comparison::AmountInKey
         } else {
             Comparison::InKey
         };
@@ -101,6 +115,12 @@ fn parameters(function: &Function, spec: &Spec) -> Vec<Parameter> {
 
     let bindings = function.parameters().into_iter();
     bindings.enumerate().map(parameter).collect()
+}
+
+/// Returns whether the body reads a field of the parameter such as `order.cents`.
+fn reads_amount(function: &Function, parameter: &Ident) -> bool {
+    let uses = usage::of(&parameter.to_string(), function.body.clone());
+    uses.iter().filter_map(Use::field).any(naming::is_amount)
 }
 
 /// Returns the variables that make up an entire key or placeholder, as `id` does in `"order:<id>"`.

@@ -14,7 +14,7 @@ use super::choice::blank;
 /// An argument that begins with a name.
 pub(super) struct Argument {
     pub(super) name: Ident,
-    /// The tokens after the `=`, or the parentheses of `skip(..)`. May be empty.
+    /// The tokens after the `=`, or the parentheses of `skip(..)` or `allow(..)`. May be empty.
     pub(super) value: TokenStream,
 }
 

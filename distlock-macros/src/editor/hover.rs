@@ -18,10 +18,14 @@ pub(super) fn describe(name: &str, page: &str) -> Option<String> {
     })
 }
 
-/// Returns the last cell of the argument's row in the page's table of arguments.
+/// Returns the last cell of the row for an argument or a rule in the page's tables.
 fn meaning<'a>(name: &str, page: &'a str) -> Option<&'a str> {
     let (_, table) = page.split_once("# Arguments")?;
-    let starts = [format!("| [`{name}`]"), format!("| [`{name}(..)`]")];
+    let starts = [
+        format!("| [`{name}`]"),
+        format!("| [`{name}(..)`]"),
+        format!("| `{name}` |"),
+    ];
     let is_own = |row: &&str| starts.iter().any(|start| row.starts_with(start));
 
     let row = table.lines().find(is_own)?;
@@ -41,7 +45,15 @@ fn without_links(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::{JOB_PAGE, LOCK_PAGE, describe};
+    use crate::check::rules;
     use crate::parse::names::{JOB, LOCK};
+
+    #[test]
+    fn each_rule_has_a_hover() {
+        for rule in rules::names() {
+            assert!(describe(rule, LOCK_PAGE).is_some(), "`{rule}`");
+        }
+    }
 
     #[test]
     fn each_argument_has_a_hover() {

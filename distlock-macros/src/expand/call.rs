@@ -105,7 +105,7 @@ pub(crate) fn bind(
 }
 
 /// Returns the name of the first parameter that is a reference to a database transaction.
-pub(crate) fn borrowed_transaction(function: &Function) -> Option<&Ident> {
+fn borrowed_transaction(function: &Function) -> Option<&Ident> {
     params::typed(&function.sig).find_map(|typed| {
         let Pat::Ident(PatIdent { ident, .. }) = &*typed.pat else {
             return None;
@@ -210,6 +210,7 @@ fn argument(parameter: &Parameter, krate: &Path) -> TokenStream {
     let (role, method) = match parameter.comparison {
         Comparison::Required => ("Compared", "required"),
         Comparison::InKey => ("InKey", "in_key"),
+        Comparison::AmountInKey => ("InKey", "required"),
         Comparison::IdInKey | Comparison::Needless => ("InKey", "optional"),
         Comparison::Skipped => ("Skipped", "optional"),
     };

@@ -12,7 +12,7 @@ pub(crate) fn link(index: usize) -> Ident {
 }
 
 // Input:
-//     #[once(key = "mail:<id>", recover = find(id), settle = "1m")]
+//     #[once(key = "mail:<id>", idempotent = "7d", recover = find(id), settle = "1m")]
 //     #[distributed_lock(key = "mail", global, permits = 10)]
 //
 // Output, for the two attributes:
@@ -28,13 +28,6 @@ pub(crate) fn position(top: &Spec, index: usize, shape: Shape) -> Option<TokenSt
 
     let is_deferred = is_deferred(top, index, shape);
     Some(quote_mixed!(.below(#upper, #is_deferred)))
-}
-
-/// Returns whether the function can pass a lease to `postgres::hold` that covers the lock of `spec`,
-/// which is one of the attributes of `top`.
-pub(crate) fn can_hold(top: &Spec, spec: &Spec) -> bool {
-    let has_lease = |spec: &Spec| spec.lease.is_some();
-    has_lease(spec) || spec.option("permits").is_none() && top.all().any(has_lease)
 }
 
 /// Returns whether the attribute at `index` lets an upper `recover` run before it acquires its lock.

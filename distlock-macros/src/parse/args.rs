@@ -28,6 +28,8 @@ pub(crate) struct Args {
     pub(crate) definite: Option<Definite>,
     /// The names in `skip(..)`.
     pub(crate) skipped: Vec<Ident>,
+    /// The names in `allow(..)`.
+    pub(crate) allowed: Vec<Ident>,
     /// Whether the attribute implies `global`, as `#[scheduled]` does. Unlike a written `global`,
     /// this doesn't forbid placeholders in the key.
     pub(crate) implies_global: bool,
@@ -193,6 +195,10 @@ impl Args {
                 self.skipped.extend(names_in_parentheses(name, input)?);
                 self.insert_name(names, name)?;
             }
+            "allow" => {
+                self.allowed.extend(names_in_parentheses(name, input)?);
+                self.insert_name(names, name)?;
+            }
             _ => {
                 let value = value(name, input)?;
                 self.insert_name(names, name)?;
@@ -211,6 +217,7 @@ impl Args {
                 "key" | "keys" if names.has("keys") => "; to lock several keys, use `keys = [..]`",
                 "fingerprint" => "; list all of the values in one `fingerprint = (..)`",
                 "skip" => "; list all of the parameters in one `skip(..)`",
+                "allow" => "; list all of the rules in one `allow(..)`",
                 "definite" => "; join the patterns with `|`",
                 _ => "",
             };
@@ -287,9 +294,13 @@ fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
 /// Parses `(name, name)`.
 fn names_in_parentheses(name: &Ident, input: ParseStream<'_>) -> syn::Result<Vec<Ident>> {
     if !input.peek(token::Paren) {
-        let message = "`skip` expects parameter names in parentheses, as in \
-                       `skip(db, request_id)`. If you want to skip the call when the lock is \
-                       busy, add `or_else = |error| ..` and check `error.is_busy()` in the closure";
+        let message = if name == "allow" {
+            "`allow` expects the names of rules in parentheses, as in `allow(job_is_replayed)`"
+        } else {
+            "`skip` expects parameter names in parentheses, as in `skip(db, request_id)`. If you \
+             want to skip the call when the lock is busy, add `or_else = |error| ..` and check \
+             `error.is_busy()` in the closure"
+        };
         return Err(Error::new_spanned(name, message));
     }
 

@@ -31,6 +31,8 @@ pub(crate) struct Binding {
     pub(crate) name: Ident,
     /// The variable's type, if the signature shows it.
     pub(crate) ty: Option<Type>,
+    /// The type of the whole parameter, such as `Json<Order>` for `Json(order)`.
+    pub(crate) declared: Type,
     /// The attributes of the parameter.
     pub(crate) attrs: Vec<Attribute>,
     /// The `#[cfg]` attributes among `attrs`.
@@ -122,6 +124,7 @@ impl Function {
 
             bindings.extend(names.into_iter().map(|name| Binding {
                 ty: types::of_variable(&name, &typed.pat, &typed.ty).cloned(),
+                declared: (*typed.ty).clone(),
                 name,
                 attrs: typed.attrs.clone(),
                 conditions: conditions.clone().cloned().collect(),

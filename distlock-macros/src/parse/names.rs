@@ -36,6 +36,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("permits", "3"),
     ("reentrant", "true"),
     ("blocking", ""),
+    ("allow", ""),
     ("manager", "self.locks"),
     ("crate", "my::distlock"),
 ];
@@ -81,6 +82,10 @@ const JOB_ADVICE: &[(&[&str], &str)] = &[
     (
         &["min_hold", "lock_at_least_for", "idempotent"],
         "a job already runs only once per scheduled time, so remove this argument",
+    ),
+    (
+        &["allow"],
+        "confirm a rule in the `#[once]` or `#[distributed_lock]` attribute that its error names",
     ),
     (
         &["global"],

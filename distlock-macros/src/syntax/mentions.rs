@@ -332,7 +332,7 @@ fn ends_with(tokens: &[TokenTree], signs: &str) -> bool {
     )
 }
 
-fn is(token: &TokenTree, sign: char) -> bool {
+pub(crate) fn is(token: &TokenTree, sign: char) -> bool {
     matches!(token, TokenTree::Punct(punct) if punct.as_char() == sign)
 }
 

@@ -6,6 +6,7 @@ mod crashes;
 mod fingerprints;
 mod hourly_job;
 mod recovery;
+mod upgrading;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

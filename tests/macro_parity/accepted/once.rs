@@ -27,44 +27,44 @@ async fn find_charge(id: &str) -> Result<Option<u64>> {
     ready(Ok(id.parse().ok())).await
 }
 
-#[distlock::once(key = "order:<id>", recover = find_charge(&id), settle = "20s")]
+#[distlock::once(key = "order:<id>", recover = find_charge(&id), settle = "20s", idempotent = "24h")]
 async fn with_recover(id: String, cents: u64) -> Result {
     Ok(cents)
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 async fn without_a_fingerprint(id: u64) -> Result {
     Ok(1)
 }
 
-#[once(key = "order:<id>", skip(database, request_id,))]
+#[once(key = "order:<id>", skip(database, request_id,), idempotent = "24h")]
 async fn skipping(database: Arc<Database>, id: u64, request_id: String, cents: u64) -> Result {
     drop((database, request_id));
     Ok(cents)
 }
 
-#[once(key = "order:<payment.order>")]
+#[once(key = "order:<payment.order>", idempotent = "24h")]
 async fn with_a_field_in_the_key(payment: Payment) -> Result {
     Ok(payment.cents)
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 async fn with_patterns(Path(id): Path<u64>, Payment { mut cents, .. }: Payment, _: Database, _note: String) -> Result {
     cents += 1;
     Ok(cents)
 }
 
-#[once(keys = ["account:<from>", "account:<to>"])]
+#[once(keys = ["account:<from>", "account:<to>"], idempotent = "24h")]
 async fn with_two_keys(from: u64, to: u64, cents: u64) -> Result {
     Ok(cents)
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 async fn with_conditional_parameters(id: u64, #[cfg(any())] absent: Database, #[cfg(all())] cents: u64) -> Result {
     Ok(cents)
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 async fn generic<T: Serialize + Send + 'static>(id: u64, item: T, note: impl Serialize + Send + 'static) -> Result {
     drop((item, note));
     Ok(1)
@@ -79,22 +79,22 @@ async fn with_other_defaults(database: &Database, id: &str, currency: &str, cent
     cents
 }
 
-#[once(key = "order:<id>", blocking, manager = locks)]
+#[once(key = "order:<id>", blocking, manager = locks, idempotent = "24h")]
 fn blocking(locks: &LockManager, id: &str, currency: &str) -> Result<String> {
     Ok(currency.to_owned())
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 fn returning_its_future(id: u64, cents: u64) -> impl Future<Output = Result> + Send {
     ready(Ok(cents))
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 fn returning_a_boxed_future(id: u64, cents: u64) -> Pin<Box<dyn Future<Output = Result> + Send>> {
     Box::pin(ready(Ok(cents)))
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 #[distributed_lock(key = "account:<account>")]
 async fn above_a_lock(id: u64, account: u64) -> Result {
     Ok(1)
@@ -104,13 +104,13 @@ mod stacked {
     use distlock::{distributed_lock, once};
 
     #[distributed_lock(key = "account:<account>")]
-    #[once(key = "order:<id>")]
+    #[once(key = "order:<id>", idempotent = "24h")]
     pub async fn below_a_lock(id: u64, account: u64) -> super::Result {
         Ok(1)
     }
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 #[tracing::instrument]
 async fn instrumented(id: u64, Payment { cents, .. }: Payment) -> Result {
     Ok(cents)
@@ -118,7 +118,7 @@ async fn instrumented(id: u64, Payment { cents, .. }: Payment) -> Result {
 
 macro_rules! payment {
     ($name:ident, $amount:ident) => {
-        #[once(key = "order:<id>")]
+        #[once(key = "order:<id>", idempotent = "24h")]
         async fn $name(id: u64, $amount: u64) -> Result {
             Ok($amount)
         }
@@ -132,12 +132,12 @@ pub struct Shop {
 }
 
 impl Shop {
-    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s")]
+    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", idempotent = "24h")]
     async fn by_arc(self: Arc<Self>, id: u64, cents: u64) -> Result {
         Ok(cents)
     }
 
-    #[once(key = "order:<id>", manager = self.locks, on_drop = cancel, skip(self))]
+    #[once(key = "order:<id>", manager = self.locks, on_drop = cancel, skip(self), idempotent = "24h")]
     async fn by_reference(&self, id: u64, cents: u64) -> Result {
         Ok(cents)
     }
@@ -154,7 +154,7 @@ trait Pay {
 
 #[async_trait]
 impl Pay for Shop {
-    #[once(key = "order:<id>")]
+    #[once(key = "order:<id>", idempotent = "24h")]
     async fn pay(self: Arc<Self>, Path(id): Path<u64>, Payment { cents, .. }: Payment, _: Database) -> Result {
         Ok(cents)
     }

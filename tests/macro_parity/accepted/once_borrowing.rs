@@ -43,51 +43,51 @@ async fn find_charge(connection: &mut Connection, id: &str) -> Result<Option<u64
     ready(Ok(id.parse().ok())).await
 }
 
-#[once(key = "order:<id>", skip(connection), recover = find_charge(connection, id), settle = "20s")]
+#[once(key = "order:<id>", skip(connection), recover = find_charge(connection, id), settle = "20s", idempotent = "24h")]
 async fn with_a_connection(connection: &mut Connection, id: &str, items: &[u64]) -> Result {
     connection.0 += items.len() as u64;
     Ok(connection.0)
 }
 
-#[once(key = "order:<id>", skip(cursor))]
+#[once(key = "order:<id>", skip(cursor), idempotent = "24h")]
 async fn with_a_lifetime(cursor: Cursor<'_>, id: u64) -> Result {
     Ok(cursor.0.0)
 }
 
-#[once(key = "order:<id>", skip(provider, other))]
+#[once(key = "order:<id>", skip(provider, other), idempotent = "24h")]
 async fn with_trait_objects(provider: &dyn Provider, other: Box<dyn Provider + '_>, id: u64) -> Result {
     Ok(provider.charge() + other.charge())
 }
 
-#[once(key = "order:<id>", skip(provider))]
+#[once(key = "order:<id>", skip(provider), idempotent = "24h")]
 async fn with_a_generic_reference<P: Provider + ?Sized>(provider: &P, id: u64) -> Result {
     Ok(provider.charge())
 }
 
-#[once(key = "order:<id>", skip(database))]
+#[once(key = "order:<id>", skip(database), idempotent = "24h")]
 async fn with_an_executor<'e>(database: impl Executor<'e>, id: u64) -> Result {
     Ok(database.execute())
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 async fn with_generic_values<T: Serialize + Send>(id: u64, item: T, note: impl AsRef<str> + Serialize + Send) -> Result {
     drop(item);
     Ok(note.as_ref().len() as u64)
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 async fn with_a_generic_result<T: Serialize + DeserializeOwned + Default + Send>(id: u64) -> Result<T> {
     Ok(T::default())
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 async fn without_send(id: &str) -> Result {
     let receipt = Rc::new(1);
     ready(()).await;
     Ok(*receipt)
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 #[distributed_lock(key = "account:<account>")]
 #[tracing::instrument]
 async fn stacked(id: &str, account: &str) -> Result {
@@ -100,18 +100,18 @@ pub struct Shop<P> {
 }
 
 impl<P: Provider> Shop<P> {
-    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s")]
+    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", idempotent = "24h")]
     async fn shared(&self, id: &str, cents: u64) -> Result {
         Ok(self.provider.charge() + cents)
     }
 
-    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", or_else = Err)]
+    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", or_else = Err, idempotent = "24h")]
     async fn exclusive(&mut self, id: &str, cents: u64) -> Result {
         self.locks = LockManager::in_memory();
         Ok(cents)
     }
 
-    #[once(key = "order:<id>")]
+    #[once(key = "order:<id>", idempotent = "24h")]
     fn boxed<'a>(&'a self, id: &'a str) -> Pin<Box<dyn Future<Output = Result> + Send + 'a>> {
         Box::pin(async move { Ok(self.provider.charge() + id.len() as u64) })
     }
@@ -125,7 +125,7 @@ impl<P: Provider> Shop<P> {
 trait Payments {
     async fn pay(&self, connection: &mut Connection, id: &str, cents: u64) -> Result;
 
-    #[once(key = "refund:<id>")]
+    #[once(key = "refund:<id>", idempotent = "24h")]
     async fn refund(&self, id: &str) -> Result {
         self.pay(&mut Connection(1), id, 0).await
     }
@@ -133,7 +133,7 @@ trait Payments {
 
 #[async_trait]
 impl<P: Provider> Payments for Shop<P> {
-    #[once(key = "order:<id>", skip(connection), recover = find_charge(connection, id), settle = "20s")]
+    #[once(key = "order:<id>", skip(connection), recover = find_charge(connection, id), settle = "20s", idempotent = "24h")]
     async fn pay(&self, connection: &mut Connection, id: &str, cents: u64) -> Result {
         connection.0 += cents;
         Ok(self.provider.charge())
@@ -147,12 +147,12 @@ trait Native {
 }
 
 impl<P: Provider> Native for Shop<P> {
-    #[once(key = "mail:<id>", recover = self.find(id), settle = "20s")]
+    #[once(key = "mail:<id>", recover = self.find(id), settle = "20s", idempotent = "24h")]
     async fn send(&self, id: &str) -> Result {
         Ok(self.provider.charge())
     }
 
-    #[once(key = "user:<id>")]
+    #[once(key = "user:<id>", idempotent = "24h")]
     fn create(&self, id: &str) -> impl Future<Output = Result> + Send {
         self.send(id)
     }

@@ -21,8 +21,7 @@ pub async fn reserve(items: &[String], patience: u8) -> Result<usize> {
     Ok(items.len())
 }
 
-#[distributed_lock(keys = ["ledger", format!("account:{id}")], global, retry = 3, wait = "1s", reentrant = false)]
-#[allow(deprecated, reason = "both `retry` and `wait` are meant to apply")]
+#[distributed_lock(keys = ["ledger", format!("account:{id}")], global, retry = 3, wait = "1s", reentrant = false, allow(retry_overrides_wait))]
 pub async fn book(id: u64) -> Result<u64> {
     Ok(id)
 }

@@ -22,7 +22,7 @@ pub async fn locked(id: u64, large: bool) -> Paid {
     Ok(id)
 }
 
-#[once(key = "paid_once:<id>")]
+#[once(key = "paid_once:<id>", idempotent = "24h")]
 pub async fn paid_once(id: u64, large: bool) -> Paid {
     if large {
         return Ok(id + 1);
@@ -62,7 +62,7 @@ pub fn blocking(id: u64, large: bool) -> Paid {
     Ok(id)
 }
 
-#[once(key = "blocking_once:<id>", blocking)]
+#[once(key = "blocking_once:<id>", blocking, idempotent = "24h")]
 pub fn blocking_once(id: u64, large: bool) -> Paid {
     if large {
         return Ok(id + 1);
@@ -81,7 +81,7 @@ pub fn opaque(id: u64, large: bool) -> impl Future<Output = Paid> {
     }
 }
 
-#[once(key = "boxed:<id>")]
+#[once(key = "boxed:<id>", idempotent = "24h")]
 pub fn boxed(id: u64, large: bool) -> Pin<Box<dyn Future<Output = Paid> + Send>> {
     let id = if large { id + 1 } else { id };
     Box::pin(async move {
@@ -105,7 +105,7 @@ pub fn tracked(id: u64, large: bool) -> impl Future<Output = Paid> {
 }
 
 #[distributed_lock(key = "outer:<id>")]
-#[once(key = "stacked:<id>")]
+#[once(key = "stacked:<id>", idempotent = "24h")]
 pub async fn stacked(id: u64, large: bool) -> Paid {
     if large {
         return Ok(id + 1);
@@ -130,7 +130,7 @@ pub async fn with_or_else(id: u64, large: bool) -> Paid {
     Ok(id)
 }
 
-#[once(key = "with_recover:<id>", recover = find_charge(id), settle = "1s", definite = LockError::Busy { .. })]
+#[once(key = "with_recover:<id>", recover = find_charge(id), settle = "1s", definite = LockError::Busy { .. }, idempotent = "24h")]
 pub async fn with_recover(id: u64, large: bool) -> Paid {
     if large {
         return Ok(id + 1);
@@ -155,7 +155,7 @@ impl Shop {
         Ok(id)
     }
 
-    #[once(key = "borrowing:<id>")]
+    #[once(key = "borrowing:<id>", idempotent = "24h")]
     pub async fn borrowing(&self, id: u64, large: &bool) -> Paid {
         if *large {
             return Ok(id + 1);

@@ -1,13 +1,13 @@
 // Sample functions for the editor tests, which check that rust-analyzer shows the same hover text
 // with and without our attributes.
 
-#[distributed_lock(key = "order:<order.number>", wait = CONSTANT_WAIT, on_lost = finish,)]
+#[distributed_lock(key = "order:<order.number>", wait = CONSTANT_WAIT, retry = 3, allow(retry_overrides_wait), on_lost = finish,)]
 async fn locked(order: Order, mut fee: u64) -> Result<u64, PayError> {
     fee += order.cents;
     Ok(fee)
 }
 
-#[once(key = id, recover = find_charge(id), settle = "20s", definite = PayError::Declined)]
+#[once(key = id, recover = find_charge(id), settle = "20s", definite = PayError::Declined, idempotent = "24h")]
 async fn paid(id: u64, cents: u64) -> Result<u64, PayError> {
     Ok(id + cents)
 }
@@ -24,13 +24,13 @@ fn blocking((from, to): (u64, u64)) -> bool {
 }
 
 #[distributed_lock(key = "order:<id>")]
-#[once(key = "payment:<id>")]
+#[once(key = "payment:<id>", idempotent = "24h")]
 fn stacked(id: u64) -> Pin<Box<dyn Future<Output = Result<u64, PayError>> + Send>> {
     Box::pin(async move { Ok(id) })
 }
 
 impl Shop {
-    #[once(key = "order:<id>", manager = self.locks, skip(order))]
+    #[once(key = "order:<id>", manager = self.locks, skip(order), idempotent = "24h")]
     async fn borrowing(&self, id: &str, order: &Order) -> Result<u64, PayError> {
         let _ = (&self.locks, id);
         Ok(order.cents)

@@ -15,7 +15,7 @@ pub(crate) const HOW_TO_ANNOUNCE: &str = "If users gain from these breaks, add a
     CHANGELOG.md, and list each item in backticks after `Affects:`. Otherwise, undo them.";
 
 /// The items that the upgrade steps from the last release list, such as `Store::revoke`.
-pub(crate) struct Announced(Vec<String>);
+pub(crate) struct Announced(pub(crate) Vec<String>);
 
 impl Announced {
     pub(crate) fn parse(changelog: &str) -> Announced {

@@ -10,19 +10,7 @@ use syn::spanned::Spanned;
 use crate::check::key::{Key, Keys};
 use crate::parse::function::Function;
 use crate::parse::template::{Piece, placeholders};
-
-/// Common names of a value that changes with each retry. A longer name, such as
-/// `refund_request_id`, identifies the work instead.
-pub(super) const REQUEST_IDS: &[&str] = &[
-    "correlation_id",
-    "http_request_id",
-    "req_id",
-    "request_id",
-    "span_id",
-    "trace_id",
-    "traceparent",
-    "x_request_id",
-];
+use crate::syntax::naming::REQUEST_IDS;
 
 /// Returns the location of the first key in which a request ID follows another value.
 pub(super) fn in_keys(keys: &Keys, function: &Function) -> Option<Span> {

@@ -42,10 +42,10 @@ impl Attribute {
 }
 
 // Input:
-//     f1: async [once key recover settle] [distributed_lock key on_lost=finish];
+//     f1: async [once key idempotent] [distributed_lock key on_lost=finish];
 //
 // Output, in addition to an entry in `ROWS`:
-//     #[once(key = call.key(0), recover = call.recover(0), settle = call.level(0).settle)]
+//     #[once(key = call.key(0), idempotent = call.level(0).idempotent)]
 //     #[distributed_lock(key = call.key(1), on_lost = finish)]
 //     async fn f1(call: Call, amount: usize) -> Returned { call.body().await }
 macro_rules! rows {
@@ -100,9 +100,18 @@ macro_rules! function {
 }
 
 /// Expands the next argument of an attribute, or the attribute once no argument is left.
+///
+/// Every attribute confirms the rules that a row can break, because a confirmed function has to
+/// keep the same promises as any other.
 macro_rules! arguments {
     ($head:tt $level:tt ([$($done:tt)*] $kind:ident $($rest:tt)*) [$($argument:tt)*]) => {
-        function! { $head [$($done)* #[$kind($($argument)* crate = facade)]] $($rest)* }
+        function! {
+            $head
+            [$($done)* #[$kind(
+                $($argument)* allow(parameter_is_ignored, retry_overrides_wait), crate = facade
+            )]]
+            $($rest)*
+        }
     };
     ($head:tt $level:tt $rest:tt [$($done:tt)*] $name:ident = $word:ident $($more:tt)*) => {
         arguments! { $head $level $rest [$($done)* $name = $word,] $($more)* }

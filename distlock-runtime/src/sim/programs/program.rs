@@ -240,8 +240,7 @@ impl Level {
 
     /// Returns how long a result is kept, if the attribute saves one.
     pub(super) fn keep(&self) -> Option<Duration> {
-        let default = self.given("once", Duration::from_secs(24 * 60 * 60));
-        self.given("idempotent", self.idempotent).or(default)
+        self.given("idempotent", self.idempotent)
     }
 
     /// Returns how long a key stays in doubt, if the attribute writes a mark.

@@ -4,7 +4,7 @@
 //! first rows have few arguments, so that a failure can shrink to them. The later rows cover every
 //! legal pair of arguments, which a test in `distlock-macros/src/coverage.rs` checks.
 
-#![allow(deprecated, reason = "the macros warn about some of these pairs")]
+#![allow(deprecated, reason = "not every row needs its `allow(..)`")]
 #![allow(unused_variables, reason = "only some attributes read `amount`")]
 #![allow(clippy::used_underscore_binding, clippy::large_futures)]
 
@@ -20,7 +20,7 @@ use crate::sim::threads::block_on;
 
 rows! {
     f0: async [distributed_lock key];
-    f1: async [once key];
+    f1: async [once key idempotent skip];
     f2: async [distributed_lock key wait];
     f3: async [distributed_lock key retry];
     f4: async [distributed_lock keys wait];
@@ -112,9 +112,9 @@ rows! {
          recover settle or_else max_hold on_lost=cancel on_drop=cancel release=confirmed watchdog
          lease fencing_token mode=exclusive reentrant manager];
     f53: blocking
-        [once key global ttl wait retry backoff name fingerprint skip definite recover settle
-         keep_doubt or_else max_hold on_lost=finish release=confirmed watchdog lease fencing_token
-         mode=write reentrant blocking manager];
+        [once key global ttl wait retry backoff idempotent name fingerprint skip definite recover
+         settle keep_doubt or_else max_hold on_lost=finish release=confirmed watchdog lease
+         fencing_token mode=write reentrant blocking manager];
     f54: async
         [once keys global ttl wait retry backoff idempotent name fingerprint skip at_most_once
          definite recover settle keep_doubt max_hold on_lost=cancel on_drop=finish
@@ -184,20 +184,22 @@ rows! {
         [distributed_lock key backoff min_hold max_hold on_drop=finish permits];
     f85: async
         [distributed_lock key wait or_else on_lost=cancel on_drop=finish mode=read manager]
-        [once key ttl retry at_most_once keep_doubt on_lost=cancel fencing_token mode=write];
+        [once key ttl retry idempotent at_most_once keep_doubt on_lost=cancel fencing_token
+         mode=write];
     f86: blocking
         [distributed_lock key ttl mode=exclusive blocking]
         [once keys wait idempotent recover settle on_lost=finish watchdog lease fencing_token
          blocking manager];
     f87: async
-        [once key ttl wait definite keep_doubt on_lost=cancel release=background mode=write]
+        [once key ttl wait idempotent definite keep_doubt on_lost=cancel release=background
+         mode=write]
         [distributed_lock key ttl retry idempotent or_else on_lost=finish on_drop=finish lease];
     f88: blocking
         [distributed_lock key ttl wait idempotent at_most_once watchdog lease blocking]
         [distributed_lock key global wait idempotent skip or_else watchdog blocking];
     f89: async
-        [once keys global wait definite recover settle keep_doubt max_hold on_lost=finish
-         release=background lease fencing_token]
+        [once keys global wait idempotent definite recover settle keep_doubt max_hold
+         on_lost=finish release=background lease fencing_token]
         [distributed_lock key global on_lost=finish watchdog lease];
     f90: async
         [distributed_lock keys global ttl wait backoff release=background permits]
@@ -218,7 +220,7 @@ rows! {
     f94: boxed
         [once key global wait backoff idempotent name recover settle on_drop=finish
          release=background manager]
-        [once key name skip or_else on_lost=finish on_drop=finish watchdog];
+        [once key idempotent name skip or_else on_lost=finish on_drop=finish watchdog];
     f95: boxed
         [distributed_lock keys idempotent or_else max_hold on_lost=cancel on_drop=finish]
         [once key global backoff idempotent recover settle or_else on_lost=cancel on_drop=cancel
@@ -237,8 +239,8 @@ rows! {
          on_drop=finish release=background lease mode=write reentrant]
         [distributed_lock key wait backoff idempotent or_else on_lost=cancel];
     f99: boxed
-        [once key wait backoff name at_most_once keep_doubt or_else on_lost=cancel on_drop=cancel
-         release=confirmed watchdog]
+        [once key wait backoff idempotent name at_most_once keep_doubt or_else on_lost=cancel
+         on_drop=cancel release=confirmed watchdog]
         [distributed_lock keys ttl idempotent name skip recover settle or_else on_lost=finish
          on_drop=finish];
     f100: blocking
@@ -291,8 +293,8 @@ rows! {
          at_most_once definite recover settle keep_doubt or_else max_hold on_lost=cancel
          on_drop=cancel release=confirmed watchdog lease mode=write reentrant manager];
     f110: async
-        [once keys wait retry backoff name fingerprint skip definite recover settle keep_doubt
-         or_else max_hold on_lost=cancel on_drop=finish release=confirmed watchdog lease
+        [once keys wait retry backoff idempotent name fingerprint skip definite recover settle
+         keep_doubt or_else max_hold on_lost=cancel on_drop=finish release=confirmed watchdog lease
          fencing_token mode=exclusive reentrant]
         [distributed_lock key ttl wait retry backoff or_else min_hold max_hold on_lost=finish
          on_drop=cancel release=confirmed watchdog lease permits reentrant];
@@ -307,9 +309,9 @@ rows! {
         [once key global ttl wait retry backoff idempotent name skip at_most_once definite recover
          settle keep_doubt or_else max_hold on_lost=finish on_drop=cancel release=background
          watchdog fencing_token mode=exclusive reentrant]
-        [once keys global ttl wait retry backoff name fingerprint skip at_most_once definite
-         recover settle or_else max_hold on_lost=cancel on_drop=cancel release=background watchdog
-         lease fencing_token mode=exclusive reentrant manager];
+        [once keys global ttl wait retry backoff idempotent name fingerprint skip at_most_once
+         definite recover settle or_else max_hold on_lost=cancel on_drop=cancel release=background
+         watchdog lease fencing_token mode=exclusive reentrant manager];
     f113: async
         [once key idempotent recover settle]
         [distributed_lock key wait permits]
@@ -331,19 +333,19 @@ rows! {
         [distributed_lock key ttl wait or_else max_hold mode=read reentrant manager]
         [once key ttl wait retry idempotent or_else on_lost=finish];
     f118: async
-        [once key wait retry at_most_once definite keep_doubt or_else max_hold release=confirmed
-         watchdog]
+        [once key wait retry idempotent at_most_once definite keep_doubt or_else max_hold
+         release=confirmed watchdog]
         [distributed_lock key global or_else on_lost=cancel on_drop=finish fencing_token manager]
         [distributed_lock key global ttl min_hold watchdog permits];
     f119: blocking
         [distributed_lock key wait retry max_hold release=background reentrant blocking]
-        [once key global definite watchdog lease fencing_token mode=exclusive blocking]
+        [once key global idempotent definite watchdog lease fencing_token mode=exclusive blocking]
         [distributed_lock key ttl wait retry backoff min_hold on_lost=finish permits blocking];
     f120: async
         [distributed_lock key retry backoff on_lost=cancel fencing_token reentrant]
         [distributed_lock key backoff idempotent name max_hold on_drop=finish watchdog lease
          mode=write reentrant]
-        [once key global name recover settle max_hold watchdog lease mode=write];
+        [once key global idempotent name recover settle max_hold watchdog lease mode=write];
     f121: async
         [once key global backoff idempotent at_most_once or_else max_hold mode=write]
         [distributed_lock key wait retry backoff min_hold max_hold on_lost=finish release=confirmed

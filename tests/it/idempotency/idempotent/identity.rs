@@ -71,7 +71,6 @@ async fn functions_with_the_same_name_in_different_modules_do_not_share_results(
 }
 
 #[distributed_lock(keys = items.iter().map(|item| format!("item:{item}")), idempotent = "24h")]
-#[allow(deprecated, reason = "the tests choose the order of the keys")]
 async fn reserve(items: &[u32]) -> Result<Vec<u32>, LockError> {
     Ok(items.to_vec())
 }

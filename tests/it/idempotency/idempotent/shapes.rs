@@ -57,9 +57,9 @@ impl Shop {
 
     #[distributed_lock(
         keys = [format!("transfer:{id}"), format!("account:{from}"), format!("account:{to}")],
-        idempotent = "24h", mode = write, wait = "10s", retry = 3, manager = self.locks
+        idempotent = "24h", mode = write, wait = "10s", retry = 3, manager = self.locks,
+        allow(retry_overrides_wait)
     )]
-    #[allow(deprecated, reason = "both `retry` and `wait` are meant to apply")]
     async fn transfer(&self, id: u32, from: u32, to: u32) -> Result<u32, LockError> {
         self.work.clone().once_more().await
     }

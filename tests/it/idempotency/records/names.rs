@@ -8,7 +8,7 @@ use super::with_record;
 use crate::events::{capture_logs, logs_containing};
 use crate::fixture::LONG;
 
-#[distributed_lock(key = "k", global, idempotent = "1h", name = name)]
+#[distributed_lock(key = "k", global, idempotent = "1h", name = name, skip(receipt))]
 async fn named(name: &'static str, receipt: impl Into<u32>) -> Result<u32, LockError> {
     Ok(receipt.into())
 }

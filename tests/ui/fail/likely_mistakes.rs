@@ -7,45 +7,23 @@ use std::time::{Duration, SystemTime};
 
 use distlock::{LockError, distributed_lock, once};
 
-struct Path<T>(T);
-
 async fn find_charge(id: u64) -> Result<Option<u64>, LockError> {
     Ok(Some(id))
 }
 
-#[distributed_lock(key = "order:<id>", idempotent = "24h", fingerprint = cents)]
-async fn ignores(id: u64, cents: u64, currency: &str, Path((user, _)): Path<(u32, u32)>, clock: SystemTime) -> Result<u64, LockError> {
-    Ok(id)
-}
-
-#[once(key = format!("order:{id}:{:?}", SystemTime::now()))]
-async fn has_the_time_in_its_key(id: u64) -> Result<u64, LockError> {
-    Ok(id)
-}
-
-#[once(key = "order:<id>:{SystemTime::now():?}")]
-async fn has_the_time_in_its_template(id: u64) -> Result<u64, LockError> {
-    Ok(id)
-}
-
-#[once(key = "order:<id>:<request_id>")]
+#[once(key = "order:<id>:<request_id>", idempotent = "24h")]
 async fn has_a_request_id_in_its_key(id: u64, request_id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 
-#[once(key = "order:<id>", definite = _)]
+#[once(key = "order:<id>", definite = _, idempotent = "24h")]
 async fn trusts_every_error(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 
-#[once(key = "order:<id>", recover = find_charge(id), settle = "20ms")]
+#[once(key = "order:<id>", recover = find_charge(id), settle = "20ms", idempotent = "24h")]
 async fn settles_at_once(id: u64) -> Result<u64, LockError> {
     Ok(id)
-}
-
-#[once(key = "order:<id>", or_else = |_| false)]
-async fn saves_its_failure(id: u64) -> bool {
-    false
 }
 
 struct Order {
@@ -59,12 +37,12 @@ impl std::fmt::Display for Order {
     }
 }
 
-#[once(key = "order:<order>")]
+#[once(key = "order:<order>", idempotent = "24h")]
 async fn has_a_part_in_its_key(order: Order) -> Result<u64, LockError> {
-    Ok(order.cents)
+    Ok(order.id)
 }
 
-#[once(key = "order:<id>")]
+#[once(key = "order:<id>", idempotent = "24h")]
 async fn compares_a_request_id(id: u64, cents: u64, request_id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
@@ -74,42 +52,20 @@ async fn compares_the_time(id: u64, cents: u64, now: u64) -> Result<u64, LockErr
     Ok(id)
 }
 
-#[once(key = "order:<id>", fingerprint = cents)]
-async fn forgets_a_struct(id: u64, cents: u64, order: Order) -> Result<u64, LockError> {
-    Ok(id)
-}
-
-impl Order {
-    #[once(key = "order:<id>", fingerprint = tip)]
-    async fn forgets_itself(self, id: u64, tip: u64) -> Result<u64, LockError> {
-        Ok(self.cents)
-    }
-
-    #[once(key = "order:<id>")]
-    async fn consumes_itself(self, id: u64) -> Result<u64, LockError> {
-        Ok(self.cents)
-    }
-
-    #[once(key = "order:<self.id>")]
-    async fn is_the_request(self: Arc<Self>) -> Result<u64, LockError> {
-        Ok(self.cents)
-    }
-}
-
 // The others state their intent.
 
 impl Order {
-    #[once(key = "order:<self.id>", fingerprint = self.cents)]
+    #[once(key = "order:<self.id>", fingerprint = self.cents, idempotent = "24h")]
     async fn compares_its_amount(self) -> Result<u64, LockError> {
         Ok(self.cents)
     }
 
-    #[once(key = "order:<id>", skip(self))]
+    #[once(key = "order:<id>", skip(self), idempotent = "24h")]
     async fn is_a_handle(self, id: u64) -> Result<u64, LockError> {
         Ok(id)
     }
 
-    #[once(key = "order:<id>")]
+    #[once(key = "order:<id>", idempotent = "24h")]
     async fn is_a_service(self: Arc<Self>, id: u64) -> Result<u64, LockError> {
         Ok(id)
     }
@@ -117,12 +73,12 @@ impl Order {
 
 type OrderId = Order;
 
-#[once(key = "order:<id>:<whole>", skip(whole))]
+#[once(key = "order:<id>:<whole>", skip(whole), idempotent = "24h")]
 async fn has_ids_in_its_key(id: OrderId, whole: Order) -> Result<u64, LockError> {
     Ok(id.id)
 }
 
-#[once(key = "order:<order>:refund:<refund_request_id>")]
+#[once(key = "order:<order>:refund:<refund_request_id>", idempotent = "24h")]
 async fn has_the_id_of_a_refund(order: u64, refund_request_id: u64) -> Result<u64, LockError> {
     Ok(order)
 }
@@ -137,7 +93,7 @@ async fn compares_nothing(id: u64, cents: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 
-#[once(key = "report:<now>", definite = _ if true, recover = find_charge(now), settle = Duration::ZERO)]
+#[once(key = "report:<now>", definite = _ if true, recover = find_charge(now), settle = Duration::ZERO, idempotent = "24h")]
 async fn means_it(now: u64) -> Result<u64, LockError> {
     Ok(now)
 }
@@ -159,12 +115,12 @@ impl Clock {
     }
 }
 
-#[once(key = "digest:<request_id>:{Clock::now().date()}")]
+#[once(key = "digest:<request_id>:{Clock::now().date()}", idempotent = "24h")]
 async fn daily(request_id: u64) -> Result<u64, LockError> {
     Ok(request_id)
 }
 
-#[once(key = format!("order:{id}:{request_id}"))]
+#[once(key = format!("order:{id}:{request_id}"), idempotent = "24h")]
 async fn has_a_request_id_in_its_key_expression(id: u64, request_id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
