@@ -212,8 +212,8 @@ pub use distlock_runtime::conformance;
 #[cfg(feature = "idempotent")]
 pub use distlock_runtime::{
     AtMostOnceRequest, Doubt, FinishOnDrop, IdempotentRequest, JobOutcome, JobPause, JobProblem,
-    JobRun, JobRunStatus, JobStatus, Recovery, Schedule, Ticket, TriggeredRun, finish_on_drop,
-    track_replay,
+    JobRun, JobRunStatus, JobStatus, Named, Recovery, Schedule, Ticket, TriggeredRun, Unnamed,
+    finish_on_drop, track_replay,
 };
 #[cfg(feature = "test-util")]
 pub use distlock_runtime::{assert_locked, test_util};

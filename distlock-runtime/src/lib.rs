@@ -63,7 +63,9 @@ pub use lease::Lease;
 #[cfg(feature = "postgres")]
 pub use manager::transaction as postgres;
 #[cfg(feature = "idempotent")]
-pub use manager::{AtMostOnceRequest, FinishOnDrop, IdempotentRequest, finish_on_drop};
+pub use manager::{
+    AtMostOnceRequest, FinishOnDrop, IdempotentRequest, Named, Unnamed, finish_on_drop,
+};
 pub use manager::{
     Config, DetachableRequest, LockList, LockManager, LockManagerBuilder, LockRequest, OnDrop,
 };

@@ -22,7 +22,7 @@ pub(crate) fn returns(value: u32) -> Work<'static> {
 
 /// Runs `work` as an idempotent call, the way an application would run a payment.
 pub(crate) fn pay(request: LockRequest, work: Work<'_>) -> Work<'_> {
-    request.idempotent(TTL).run(work).boxed()
+    request.idempotent(TTL).name("work").run(work).boxed()
 }
 
 /// Runs assertions while holding a lock. Panics if the call fails.

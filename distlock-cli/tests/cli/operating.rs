@@ -38,7 +38,10 @@ pub(super) async fn yearly_job(
 /// failed.
 async fn failed_job(server: &Server, key: &str) -> LockManager {
     let earlier = connect(server).await;
-    let save = earlier.lock(format!("{key}@status")).idempotent(YEAR);
+    let save = earlier
+        .lock(format!("{key}@status"))
+        .idempotent(YEAR)
+        .name("work");
     let state = json!({ "schedule": format!("every {}s", YEAR.as_secs()), "since": 1 });
     let state = async { Ok::<_, LockError>(state) };
     save.name("distlock job").run(state).await.unwrap();
@@ -175,7 +178,11 @@ async fn status_reports_each_kind_of_problem_and_exits_with_1() {
     );
 
     failed_job(&server, "fails").await;
-    let charge = locks.lock("order:1").idempotent(YEAR).at_most_once();
+    let charge = locks
+        .lock("order:1")
+        .idempotent(YEAR)
+        .name("work")
+        .at_most_once();
     let _ = charge
         .run(async { Err::<(), _>(LockError::NotInstalled) })
         .await;
@@ -294,6 +301,7 @@ async fn status_fits_on_one_screen_and_still_shows_the_oldest_lock_and_the_faile
         let charge = locks
             .lock(format!("order:{long}{number}"))
             .idempotent(YEAR)
+            .name("work")
             .at_most_once();
         let _ = charge
             .run(async { Err::<(), _>(LockError::NotInstalled) })

@@ -26,15 +26,15 @@ pub(crate) fn shared_name(name: &str, mut functions: [&str; 2]) {
     }
 }
 
-/// Warns that a request named `name` and an unnamed request have shared a result.
+/// Warns that a request named `name` has replayed a result that has no name.
 pub(crate) fn missing_name(name: &str) {
     if LOGGED.is_new(&["unnamed", name]) {
         warn!(
             target: "distlock",
             name,
-            "a request with this `name` and a request without a name use the same key, so one has \
-             returned the other's saved result instead of running. Give each kind of request its \
-             own name and key. If you have only just added the name, you can ignore this warning"
+            "this request returned a result that was saved without a name, so distlock can't tell \
+             whether it is the result of the same work. If you have only just added the name, and \
+             no other kind of request uses the same keys, you can ignore this warning"
         );
     }
 }

@@ -288,7 +288,7 @@ impl<T: Format> SharedValue<T> {
 
 fn request(locks: &LockManager, key: &str) -> Result<Arc<Request>, LockError> {
     let lock = || locks.lock(key).with(Options::own_record);
-    lock().idempotent(Options::MIN_KEEP).check()?;
+    lock().saving(Options::MIN_KEEP).name(RESULT_NAME).check()?;
     // Build a plain lock request. An idempotent request would return the key's saved result, but
     // the default implementation of `Store::replace_result` needs to acquire the lock.
     let prepared = lock().prepare(Identity::default())?;

@@ -32,7 +32,8 @@ impl LockManager {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
-    /// let ship = || locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
+    /// let day = Duration::from_secs(86_400);
+    /// let ship = || locks.lock("order:42").idempotent(day).name("ship").at_most_once();
     /// let timeout: Result<u32, Box<dyn std::error::Error>> =
     ///     ship().run(async { Err("no answer".into()) }).await;
     ///
@@ -119,7 +120,8 @@ impl LockManager {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// # let locks = LockManager::in_memory();
-    /// # let pay = locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
+    /// # let day = Duration::from_secs(86_400);
+    /// # let pay = locks.lock("order:42").idempotent(day).name("pay").at_most_once();
     /// # let _: Result<u32, Box<dyn std::error::Error>> = pay.run(async { Err("".into()) }).await;
     /// # async fn find_charge(id: u64) -> Result<Option<u32>, LockError> { Ok((id == 42).then_some(7)) }
     /// // Payments use `key = "order:<id>"`, where the ID is a number.
@@ -237,7 +239,8 @@ impl LockManager {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
-    /// let ship = || locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
+    /// let day = Duration::from_secs(86_400);
+    /// let ship = || locks.lock("order:42").idempotent(day).name("ship").at_most_once();
     /// let timeout: Result<u32, Box<dyn std::error::Error>> =
     ///     ship().run(async { Err("no answer".into()) }).await;
     ///

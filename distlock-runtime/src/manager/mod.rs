@@ -22,6 +22,8 @@ mod on_drop;
 #[cfg(feature = "idempotent")]
 mod idempotent;
 #[cfg(feature = "idempotent")]
+mod naming;
+#[cfg(feature = "idempotent")]
 mod at_most_once;
 mod or_else;
 mod lead;
@@ -47,6 +49,8 @@ pub use self::config::Config;
 pub use self::finish_on_drop::{FinishOnDrop, finish_on_drop};
 #[cfg(feature = "idempotent")]
 pub use self::idempotent::IdempotentRequest;
+#[cfg(feature = "idempotent")]
+pub use self::naming::{Named, Unnamed};
 pub use self::on_drop::{DetachableRequest, OnDrop};
 pub use self::operator::LockList;
 pub use self::request::LockRequest;

@@ -126,7 +126,7 @@ impl DetachableRequest<LockRequest> {
 
 /// # Handle lock errors
 #[cfg(feature = "idempotent")]
-impl IdempotentRequest {
+impl<N> IdempotentRequest<N> {
     /// Runs `future` like [`run`](Self::run), but passes any [`LockError`] to `or_else`.
     ///
     /// See [`LockRequest::run_or_else`] for details. The value that `or_else` returns isn't saved.
@@ -145,6 +145,7 @@ impl IdempotentRequest {
         F: Future<Output = Result<T, E>>,
         G: FnOnce(LockError) -> Result<T, E>,
         T: Serialize + DeserializeOwned,
+        N: super::naming::HasName,
     {
         converted(self.run(Work { future }), or_else)
     }

@@ -42,7 +42,7 @@ impl LockManager {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
-    /// let request = locks.lock("order:42").idempotent(Duration::from_secs(60));
+    /// let request = locks.lock("order:42").idempotent(Duration::from_secs(60)).name("ship");
     /// request.run(async { Ok::<(), LockError>(()) }).await?;
     /// assert!(locks.forget("order:42").await?);
     /// assert!(!locks.forget("order:42").await?);

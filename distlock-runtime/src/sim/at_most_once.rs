@@ -128,6 +128,7 @@ impl World {
         };
         let request = request
             .idempotent(Duration::from_secs(3_600))
+            .name("work")
             .at_most_once();
         request
             .definite(|error| matches!(error, PayError::Declined))

@@ -7,6 +7,8 @@ pub(crate) mod backoff;
 pub(crate) mod doubt;
 #[cfg(feature = "idempotent")]
 mod template;
+#[cfg(feature = "idempotent")]
+pub(crate) mod unfilled;
 pub(crate) mod key;
 #[cfg(feature = "idempotent")]
 pub(crate) mod reserved;

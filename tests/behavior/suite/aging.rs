@@ -129,7 +129,11 @@ async fn use_locks(cx: &Context, locks: &LockManager, prefix: &str) {
 async fn use_results(cx: &Context, locks: &LockManager, prefix: &str) {
     let key = |name: &str| format!("{prefix}-{name}");
     let charge = async |name, work| {
-        let request = locks.lock(key(name)).idempotent(TTL).at_most_once();
+        let request = locks
+            .lock(key(name))
+            .idempotent(TTL)
+            .name("work")
+            .at_most_once();
         request
             .keep_doubt(365 * 86_400 * SECOND)
             .definite(|error| matches!(error, LockError::AlreadyInstalled))

@@ -52,6 +52,7 @@ pub(super) const DECLINED: LockError = LockError::AlreadyInstalled;
 pub(super) fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
     request
         .idempotent(KEEP)
+        .name("work")
         .at_most_once()
         .definite(|error| matches!(error, LockError::AlreadyInstalled))
 }
@@ -308,6 +309,7 @@ async fn the_function_runs_again_once_recovery_confirms_that_the_work_was_not_do
         .lock("k")
         .wait(LONG)
         .idempotent(KEEP)
+        .name("work")
         .at_most_once()
         .recover(SETTLE, ask);
     assert!(matches!(
@@ -487,7 +489,12 @@ async fn a_call_deletes_its_in_progress_marker_before_returning(cx: &Context) {
 }
 
 async fn recover_replaces_an_unreadable_result(cx: &Context) {
-    let request = cx.locks.lock("k").idempotent(KEEP).at_most_once();
+    let request = cx
+        .locks
+        .lock("k")
+        .idempotent(KEEP)
+        .name("work")
+        .at_most_once();
     let of_another_type = request.run(async { Ok::<_, LockError>("receipt".to_owned()) });
     of_another_type.await.unwrap();
     let retry = |found| recover(cx.other.lock("k").wait(LONG), TTL, found, must_not_run());
@@ -503,6 +510,7 @@ async fn recover_replaces_an_unreadable_result(cx: &Context) {
         .other
         .lock("k")
         .idempotent(KEEP)
+        .name("work")
         .fingerprint(&900)
         .at_most_once();
     let other = other
@@ -787,6 +795,7 @@ async fn key_is_not_in_doubt_after_a_short_lived_result_expires(cx: &Context) {
         cx.locks
             .lock("k")
             .idempotent(Duration::from_secs(1))
+            .name("work")
             .at_most_once()
             .run(returns(value))
     };

@@ -51,6 +51,7 @@ async fn long_call(locks: &LockManager, key: usize, letter: &str) -> Result<Stri
     locks
         .lock(key.to_string())
         .idempotent(TTL)
+        .name("work")
         .run(work)
         .boxed()
         .await
@@ -200,6 +201,7 @@ async fn many_distinct_ttls_do_not_affect_other_locks(cx: &Context) {
         let request = cx.locks.lock(number.to_string()).ttl(TTL + number * SECOND);
         request
             .idempotent((86_400 + 3_600 * number) * SECOND)
+            .name("work")
             .run(returns(number))
             .boxed()
     };

@@ -288,7 +288,11 @@ async fn an_in_doubt_key_is_listed_even_while_an_outer_call_holds_the_lock(cx: &
 async fn a_key_can_stay_in_doubt_for_longer_than_results_are_retained(cx: &Context) {
     let year = 365 * KEEP;
     let request = || {
-        let request = cx.locks.lock("k").idempotent(Duration::from_secs(1));
+        let request = cx
+            .locks
+            .lock("k")
+            .idempotent(Duration::from_secs(1))
+            .name("work");
         request.at_most_once().keep_doubt(year)
     };
     request()

@@ -126,6 +126,7 @@ async fn a_saved_result_expires_even_while_duplicate_calls_keep_arriving(cx: &Co
             .lock("k")
             .wait(LONG)
             .idempotent(keep)
+            .name("work")
             .run(work.map(|_| Ok(1)).boxed())
             .boxed()
     })
@@ -228,6 +229,7 @@ async fn unreadable_result_is_an_error(cx: &Context) {
     cx.locks
         .lock("text")
         .idempotent(TTL)
+        .name("work")
         .run(async { Ok::<_, LockError>("a text".to_owned()) })
         .await
         .unwrap();
@@ -258,7 +260,17 @@ async fn a_fingerprint_is_stored_only_as_a_salted_hash(cx: &Context) {
         "the hash has a salt"
     );
     stored("3", &card.repeat(10_000)).await;
-    assert!(!format!("{:?}", cx.locks.lock("k").idempotent(TTL).fingerprint(card)).contains(card));
+    assert!(
+        !format!(
+            "{:?}",
+            cx.locks
+                .lock("k")
+                .idempotent(TTL)
+                .name("work")
+                .fingerprint(card)
+        )
+        .contains(card)
+    );
 }
 
 async fn track_replay_reports_whether_a_call_returned_a_saved_result(cx: &Context) {
@@ -278,6 +290,7 @@ async fn track_replay_reports_whether_a_call_returned_a_saved_result(cx: &Contex
         .locks
         .lock("outer")
         .idempotent(TTL)
+        .name("work")
         .run(charge("s", "1", "card"));
     assert!(
         matches!(track_replay(outer).await, (Ok(()), false)),

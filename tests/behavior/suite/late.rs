@@ -265,7 +265,7 @@ async fn a_nested_save_that_is_given_up(s: &Stage<'_>) {
     s.allow_loss();
 
     let work = async {
-        let nested = s.subject.lock(s.a).idempotent(SECOND);
+        let nested = s.subject.lock(s.a).idempotent(SECOND).name("work");
         let saved = nested.run(returns(1)).await;
         s.until_subject_is_idle().await;
         s.work().await;

@@ -53,7 +53,12 @@ async fn works_or_never_starts(request: impl Fn() -> LockRequest, kind: Kind, ri
         Kind::Plain => request().run(work).boxed(),
         Kind::Waiting => request().wait(SHORT_TTL).run(work).boxed(),
         Kind::Idempotent => pay(request(), work),
-        Kind::AtMostOnce => request().idempotent(TTL).at_most_once().run(work).boxed(),
+        Kind::AtMostOnce => request()
+            .idempotent(TTL)
+            .name("work")
+            .at_most_once()
+            .run(work)
+            .boxed(),
     };
     let mut first = call(body.returns(1));
     tokio::select! {

@@ -244,6 +244,7 @@ async fn release_and_shutdown_wait_until_the_result_is_saved(cx: &Context) {
         locks
             .lock("expiring")
             .idempotent(Duration::from_secs(1))
+            .name("work")
             .run(work)
             .boxed()
     })

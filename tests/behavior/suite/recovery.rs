@@ -127,7 +127,7 @@ async fn resolve_can_still_save_a_result_after_a_recovery_lookup_has_found_nothi
 /// its own `settle` time hasn't passed.
 async fn a_retry_repeats_the_recovery_lookup_once_before_running_the_work_again(cx: &Context) {
     let request = |cents: u64| {
-        let request = cx.locks.lock("k").idempotent(TTL);
+        let request = cx.locks.lock("k").idempotent(TTL).name("work");
         request.fingerprint(&cents).at_most_once()
     };
     let first = request(100).recover(Duration::ZERO, || async { Ok(None) });

@@ -12,6 +12,7 @@ pub(crate) async fn run(app: App) -> Result<Reply, Error> {
         .locks
         .lock("k")
         .idempotent(Duration::from_secs(60))
+        .name("work")
         .at_most_once()
         .on_drop(OnDrop::Finish);
     request.run(work(app.api)).await

@@ -10,6 +10,7 @@ pub(crate) async fn run(app: App) -> Result<Reply, Error> {
         .locks
         .lock("k")
         .idempotent(Duration::from_secs(60))
+        .name("work")
         .at_most_once();
     request
         .run_or_else(work(app.api), |error| Err(error.into()))

@@ -12,6 +12,7 @@ pub(crate) async fn run(app: App) -> Result<Reply, Error> {
         .locks
         .lock("k")
         .idempotent(Duration::from_secs(60))
+        .name("work")
         .at_most_once();
     let request = request.recover(Duration::from_secs(1), || find(app.api.clone()));
     request.run(async { Ok("not recovered".into()) }).await

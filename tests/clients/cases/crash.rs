@@ -12,6 +12,7 @@ pub(crate) async fn run(app: App) -> Result<(), Error> {
         locks
             .lock("k")
             .idempotent(Duration::from_secs(60))
+            .name("work")
             .run(work(app.api))
     };
     TestStore::new().crash(call).await;

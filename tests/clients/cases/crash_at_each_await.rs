@@ -14,6 +14,7 @@ pub(crate) async fn run(app: App) -> Result<(), Error> {
             locks
                 .lock("k")
                 .idempotent(Duration::from_secs(60))
+                .name("work")
                 .run(async { Ok::<_, Error>(()) })
         };
         store.crash(call).await;

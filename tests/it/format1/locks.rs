@@ -13,7 +13,12 @@ pub(super) async fn exclusive_lock_excludes_every_mode(Fixture { locks, .. }: &F
         assert_held(locks.lock(key).mode(Mode::Read).acquire().await);
         assert_held(locks.lock(key).permits(3).acquire().await);
         assert_held(locks.lock_all(["free", key]).acquire().await);
-        let idempotent = locks.lock(key).idempotent(DAY).run(async { Ok(()) }).await;
+        let idempotent = locks
+            .lock(key)
+            .idempotent(DAY)
+            .name("work")
+            .run(async { Ok(()) })
+            .await;
         assert!(
             idempotent.as_ref().is_err_and(LockError::is_busy),
             "{idempotent:?}"

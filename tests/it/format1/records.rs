@@ -47,22 +47,32 @@ pub(super) async fn results_saved_by_manual_calls_are_replayed(Fixture { locks, 
 
 async fn request_calls(locks: &LockManager, runs: &Runs) {
     let requests = [
-        locks.lock("job:plain").idempotent(DAY),
-        locks.lock("job:number").idempotent(DAY).fingerprint(&1200),
+        locks.lock("job:plain").idempotent(DAY).name("work"),
+        locks
+            .lock("job:number")
+            .idempotent(DAY)
+            .name("work")
+            .fingerprint(&1200),
         locks
             .lock("job:none")
             .idempotent(DAY)
+            .name("work")
             .fingerprint(&None::<u32>),
         locks
             .lock("job:short")
             .idempotent(DAY)
+            .name("work")
             .fingerprint(&Cart::short()),
         locks
             .lock("job:long")
             .idempotent(DAY)
+            .name("work")
             .fingerprint(&Cart::long()),
-        locks.lock_all(["job:c", "job:b", "job:a"]).idempotent(DAY),
-        locks.lock("job:50%}off").idempotent(DAY),
+        locks
+            .lock_all(["job:c", "job:b", "job:a"])
+            .idempotent(DAY)
+            .name("work"),
+        locks.lock("job:50%}off").idempotent(DAY).name("work"),
     ];
     for (index, request) in requests.into_iter().enumerate() {
         assert_eq!(
@@ -101,10 +111,17 @@ pub(super) async fn a_call_with_a_different_fingerprint_is_rejected(
         "job:long",
         "job:50%}off",
     ] {
-        assert_refused(run(locks.lock(key).idempotent(DAY).fingerprint(&1201)).await);
+        assert_refused(
+            run(locks
+                .lock(key)
+                .idempotent(DAY)
+                .name("work")
+                .fingerprint(&1201))
+            .await,
+        );
     }
     for key in ["job:number", "job:none", "job:short", "job:long"] {
-        assert_refused(run(locks.lock(key).idempotent(DAY)).await);
+        assert_refused(run(locks.lock(key).idempotent(DAY).name("work")).await);
     }
 }
 
@@ -120,7 +137,7 @@ pub(super) async fn a_call_from_a_different_function_is_rejected(Fixture { locks
         "shelf:1",
         "coupon:50%25}off",
     ] {
-        assert_refused(run(locks.lock(key).idempotent(DAY)).await);
+        assert_refused(run(locks.lock(key).idempotent(DAY).name("work")).await);
     }
 }
 
@@ -128,9 +145,21 @@ pub(super) async fn a_call_with_a_different_list_of_keys_is_rejected(
     Fixture { locks, .. }: &Fixture,
 ) {
     assert_refused(shop::transfer(2, 3, 500, &Runs::default()).await);
-    assert_refused(run(locks.lock("job:c").idempotent(DAY)).await);
-    assert_refused(run(locks.lock_all(["job:c", "job:a", "job:b"]).idempotent(DAY)).await);
-    assert_refused(run(locks.lock_all(["job:plain", "job:a"]).idempotent(DAY)).await);
+    assert_refused(run(locks.lock("job:c").idempotent(DAY).name("work")).await);
+    assert_refused(
+        run(locks
+            .lock_all(["job:c", "job:a", "job:b"])
+            .idempotent(DAY)
+            .name("work"))
+        .await,
+    );
+    assert_refused(
+        run(locks
+            .lock_all(["job:plain", "job:a"])
+            .idempotent(DAY)
+            .name("work"))
+        .await,
+    );
 }
 
 pub(super) async fn a_call_runs_again_after_forget_deletes_its_old_result(

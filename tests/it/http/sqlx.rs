@@ -224,6 +224,7 @@ async fn the_sqlx_macros_distinguish_a_lost_lock_from_other_errors() {
     let twice = locks
         .lock("the lock `x` is not held any more")
         .idempotent(LONG)
+        .name("work")
         .run(async {
             let (lease, mut transaction) = (Lease::current().unwrap(), pool.begin().await.unwrap());
             sqlx_save!(&mut transaction, &lease, &1).await?;

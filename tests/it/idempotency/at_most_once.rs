@@ -244,6 +244,7 @@ async fn a_crash_leaves_the_key_in_doubt_even_with_a_very_short_idempotent_perio
             .lock("k")
             .ttl(30 * SECOND)
             .idempotent(SECOND)
+            .name("work")
             .at_most_once()
             .run(provider.charge())
     };
@@ -262,6 +263,7 @@ async fn an_outage_before_the_work_starts_does_not_leave_the_key_in_doubt() {
         locks
             .lock("k")
             .idempotent(DAY)
+            .name("work")
             .at_most_once()
             .run(provider.charge())
     };
@@ -292,6 +294,7 @@ async fn decline(locks: &LockManager, work: impl Future<Output = ()>) -> PayErro
         .lock("k")
         .ttl(9 * SECOND)
         .idempotent(DAY)
+        .name("work")
         .at_most_once();
     let declined = async {
         work.await;
@@ -408,7 +411,14 @@ async fn forget_doubt_reports_busy_while_a_function_is_still_running_after_losin
             assert!(other.forget_doubt(&doubt).await.unwrap_err().is_busy());
         }
     };
-    let (finished, ()) = tokio::join!(request.idempotent(DAY).at_most_once().run(work), forgetting);
+    let (finished, ()) = tokio::join!(
+        request
+            .idempotent(DAY)
+            .name("work")
+            .at_most_once()
+            .run(work),
+        forgetting
+    );
     finished.unwrap();
 }
 
@@ -476,7 +486,7 @@ async fn listeners_are_notified_of_each_in_doubt_outcome() {
             }
         });
     let locks = builder.build().await.unwrap();
-    let request = || locks.lock("k").idempotent(DAY).at_most_once();
+    let request = || locks.lock("k").idempotent(DAY).name("work").at_most_once();
     let times_out = || async { Err::<u32, _>(PayError::Timeout) };
     request().run(times_out()).await.unwrap_err();
     request().run(times_out()).await.unwrap_err();

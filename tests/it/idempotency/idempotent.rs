@@ -32,7 +32,11 @@ impl Work {
 }
 
 async fn pay(request: LockRequest, work: &Work) -> Result<u32, LockError> {
-    request.idempotent(DAY).run(work.clone().once_more()).await
+    request
+        .idempotent(DAY)
+        .name("work")
+        .run(work.clone().once_more())
+        .await
 }
 
 #[tokio::test]
@@ -42,6 +46,7 @@ async fn reusing_a_key_with_another_fingerprint_is_rejected() {
         manager
             .lock("k")
             .idempotent(DAY)
+            .name("work")
             .fingerprint(&("eur", amount))
             .run(async { Ok(amount) })
             .await

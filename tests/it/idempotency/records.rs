@@ -43,6 +43,7 @@ async fn a_newer_record_format_returns_an_error_instead_of_rerunning() {
     let error = locks
         .lock("k")
         .idempotent(LONG)
+        .name("work")
         .run(async { Ok::<_, LockError>(2) })
         .await
         .unwrap_err();

@@ -87,7 +87,8 @@ async fn one_warning_is_logged_if_deserializing_a_saved_result_drops_a_field() {
     async fn call<T: Serialize + DeserializeOwned>(locks: &LockManager, key: &str, value: T) -> T {
         let request = locks
             .lock(key)
-            .idempotent(std::time::Duration::from_secs(600));
+            .idempotent(std::time::Duration::from_secs(600))
+            .name("work");
         request
             .run(async { Ok::<_, LockError>(value) })
             .await

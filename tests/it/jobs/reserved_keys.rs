@@ -35,7 +35,11 @@ async fn with_jobs(keys: &[&'static str]) -> LockManager {
 /// Makes an at-most-once call that returns `receipt`. If `receipt` is `None`, the call fails and
 /// leaves its key in doubt.
 async fn pay(locks: &LockManager, key: &str, receipt: Option<u32>) -> Result<u32, LockError> {
-    let request = locks.lock(key).idempotent(10 * HOURLY).at_most_once();
+    let request = locks
+        .lock(key)
+        .idempotent(10 * HOURLY)
+        .name("work")
+        .at_most_once();
     request
         .run(async { receipt.ok_or(LockError::NotInstalled) })
         .await
@@ -248,6 +252,7 @@ async fn listing_jobs_succeeds_even_if_the_state_of_one_job_is_unreadable() {
         locks
             .lock(key)
             .idempotent(HOURLY)
+            .name("work")
             .run(done())
             .await
             .unwrap();

@@ -142,6 +142,7 @@ async fn dropping_a_call_logs_the_dropped_event_only_if_it_cancels_an_idempotent
                 .lock(key)
                 .wait(LONG)
                 .idempotent(LONG)
+                .name("work")
                 .on_drop(on_drop)
                 .run(body.clone().future(Ok::<_, LockError>(receipt)))
         };

@@ -69,7 +69,11 @@ async fn a_ticket_stays_valid_if_resume_is_rejected() {
         let outcome = request.resume(&ticket).run(must_not_run()).await;
         assert_rejected(&outcome.unwrap_err(), "resume", advice);
     }
-    let outcome = resume().idempotent(FOREVER).run(must_not_run()).await;
+    let outcome = resume()
+        .idempotent(FOREVER)
+        .name("work")
+        .run(must_not_run())
+        .await;
     assert_rejected(&outcome.unwrap_err(), "resume", "`idempotent`");
     let outcome = Box::pin(resume().lead(|_| async {})).await;
     assert_rejected(&outcome.unwrap_err(), "resume", "leader");

@@ -100,6 +100,7 @@ async fn the_applications_manager_is_still_usable_after_a_simulated_crash() {
         app.locks
             .lock("k")
             .idempotent(Duration::from_secs(60))
+            .name("work")
             .at_most_once()
     };
     store

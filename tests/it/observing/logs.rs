@@ -205,6 +205,7 @@ async fn a_shutdown_logs_the_results_that_it_leaves_unsaved() {
     locks
         .lock("logs:unsaved")
         .idempotent(FOREVER)
+        .name("work")
         .run(work)
         .await
         .unwrap();

@@ -257,7 +257,12 @@ impl Side<'_> {
     /// Makes an at-most-once call. If `receipt` is `None`, the function fails and leaves the key in
     /// doubt.
     async fn pay(&self, key: &str, receipt: Option<u32>, keep: Duration) -> String {
-        let call = self.manager.lock(key).idempotent(keep).at_most_once();
+        let call = self
+            .manager
+            .lock(key)
+            .idempotent(keep)
+            .name("work")
+            .at_most_once();
         let paid = call.run(async { receipt.ok_or(LockError::NotInstalled) });
         // Keep only the error's variant, because its fields contain keys and times that differ
         // between the batched and unbatched calls.

@@ -67,6 +67,7 @@ async fn pay(locks: &LockManager, key: &str, receipt: String) -> Result<String, 
         .lock(key)
         .wait(LONG)
         .idempotent(FOREVER)
+        .name("work")
         .run(async { Ok(receipt) })
         .await
 }

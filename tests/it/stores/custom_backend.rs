@@ -63,7 +63,7 @@ async fn a_nested_call_saves_its_result_without_waiting_for_a_stuck_renewal() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
 
     let mut returned = Instant::now();
-    let nested = locks.lock("k").idempotent(TTL).run(async {
+    let nested = locks.lock("k").idempotent(TTL).name("work").run(async {
         database.delay_next(Request::Write, NEVER);
         while !database.has_delayed() {
             sleep(SECOND / 10).await;
@@ -113,7 +113,7 @@ async fn an_unanswered_release_is_retried() {
 async fn an_unanswered_save_is_retried() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
 
-    let call = locks.lock("k").idempotent(TTL).run(async {
+    let call = locks.lock("k").idempotent(TTL).name("work").run(async {
         database.delay_next(Request::Write, NEVER);
         Ok::<u32, LockError>(7)
     });

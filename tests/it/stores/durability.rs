@@ -65,7 +65,7 @@ async fn assert_unsafe(url: &str, check: ServerCheck, fix: &str) -> LockManager 
     // Everything else keeps working, including the replay of a saved result.
     assert!(!runs(&locks, 1).await.unwrap());
     lock_and_release(&locks, "plain").await;
-    let idempotent = locks.lock("idempotent").idempotent(FOREVER);
+    let idempotent = locks.lock("idempotent").idempotent(FOREVER).name("work");
     let work = async { Ok::<_, LockError>(()) };
     idempotent.run(work).await.unwrap();
     locks

@@ -195,6 +195,7 @@ async fn only_expired_files_are_swept() {
         locks
             .lock(key.to_string())
             .idempotent(TIMEOUT)
+            .name("work")
             .run(async { Ok::<_, LockError>(()) })
             .await
             .unwrap();

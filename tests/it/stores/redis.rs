@@ -117,7 +117,11 @@ async fn expect_busy(request: LockRequest) -> String {
 
 /// Makes an idempotent call that returns `receipt` if it runs.
 async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
-    request.idempotent(FOREVER).run(async { Ok(receipt) }).await
+    request
+        .idempotent(FOREVER)
+        .name("work")
+        .run(async { Ok(receipt) })
+        .await
 }
 
 /// Acquires and releases a lock, and returns its fencing token.

@@ -75,8 +75,15 @@ async fn calls(locks: &LockManager, kind: Kind, wait: Duration) -> Result<(), Lo
         let work = async { Ok::<_, LockError>(()) };
         match kind {
             Kind::Plain => request.run(work).await?,
-            Kind::Idempotent => request.idempotent(FOREVER).run(work).await?,
-            Kind::AtMostOnce => request.idempotent(FOREVER).at_most_once().run(work).await?,
+            Kind::Idempotent => request.idempotent(FOREVER).name("work").run(work).await?,
+            Kind::AtMostOnce => {
+                request
+                    .idempotent(FOREVER)
+                    .name("work")
+                    .at_most_once()
+                    .run(work)
+                    .await?
+            }
         }
     }
     Ok(())

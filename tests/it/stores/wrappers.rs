@@ -81,7 +81,7 @@ async fn a_wrapper_without_replace_result_starts_no_attempt() {
         manager(WithResults(forgetful())).await,
         manager(WithoutReplace(WithResults(MemoryStore::new()))).await,
     ] {
-        let request = locks.lock("k").idempotent(HOUR).at_most_once();
+        let request = locks.lock("k").idempotent(HOUR).name("work").at_most_once();
         let error = request.run(must_not_run()).await.unwrap_err();
         assert_names(&error, "replace_result");
     }
@@ -199,7 +199,14 @@ impl Store for Tenant {
 /// A mark that traveled with the lock would be looked up without the tenant's name.
 #[tokio::test]
 async fn a_key_stays_in_doubt_however_late_a_wrapper_knows_its_inner_store() {
-    let once = |locks: &LockManager| locks.lock("k").wait(HOUR).idempotent(HOUR).at_most_once();
+    let once = |locks: &LockManager| {
+        locks
+            .lock("k")
+            .wait(HOUR)
+            .idempotent(HOUR)
+            .name("work")
+            .at_most_once()
+    };
 
     for knows in [Knows::ForRealKeys, Knows::AfterConnecting] {
         let inner = Arc::new(MemoryStore::new());

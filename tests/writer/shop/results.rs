@@ -56,6 +56,6 @@ pub(super) async fn export() -> Result<String, LockError> {
 /// Locks two shelves, once for each item. With 260 items, the list of keys exceeds 16 KiB.
 pub(super) async fn pick(locks: &LockManager, items: usize) -> Result<String, LockError> {
     let shelves = (0..items).map(|item| format!("shelf:{:058}", item % 2));
-    let request = locks.lock_all(shelves).idempotent(DAY);
+    let request = locks.lock_all(shelves).idempotent(DAY).name("work");
     request.run(async { Ok(signed(items)) }).await
 }

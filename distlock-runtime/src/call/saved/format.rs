@@ -403,8 +403,8 @@ impl SavedCall<'_> {
         // Without paths, nothing shows whether a named and an unnamed call are the same.
         if identity.function.is_none()
             && !self.0.contains_key("function")
-            && let Ok(theirs) = self.get::<String>("name")
-            && let Some(name) = identity.name.as_deref().xor(theirs.as_deref())
+            && let Ok(None) = self.get::<String>("name")
+            && let Some(name) = identity.name.as_deref()
         {
             events::missing_name(name);
         }

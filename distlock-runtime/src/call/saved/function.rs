@@ -10,9 +10,9 @@
 //! Paths match across compiler versions. In type arguments, `T` equals `&T`, and `String` equals
 //! `&str`.
 //!
-//! Calls made through `locks.lock(..)` all have the same, empty path, so a named one matches an
-//! unnamed one. That is how a name is added in a rolling deployment, and a replay warns about it.
-//! distlock's own calls have always been named, so they never match an unnamed call.
+//! Calls made through `locks.lock(..)` have a name but no path. They match a record that has
+//! neither, and the replay warns about it. distlock's own calls never match such a record, because
+//! their records always have a name.
 
 use std::borrow::Cow;
 

@@ -204,6 +204,7 @@ impl World {
             };
             let mut request = request
                 .idempotent(Duration::from_secs(86_400))
+                .name("work")
                 .fingerprint(&cents)
                 .at_most_once()
                 .definite(|error| matches!(error, PayError::Declined));

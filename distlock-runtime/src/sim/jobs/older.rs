@@ -19,7 +19,8 @@ pub(super) async fn get_or_save(locks: &LockManager, key: &str, value: Value) ->
         .lock(key)
         .with(Options::own_record)
         .wait(MINUTE)
-        .idempotent(365 * PERIOD);
+        .idempotent(365 * PERIOD)
+        .name("work");
     let save = async { Ok::<_, LockError>(value) };
     request.name("distlock job").run(save).await.unwrap()
 }

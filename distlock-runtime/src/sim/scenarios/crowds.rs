@@ -17,6 +17,7 @@ async fn crowd(locks: &LockManager) {
                 .lock("k")
                 .wait(ms(60_000))
                 .idempotent(ms(60_000))
+                .name("work")
                 .run(work(ms(0))),
         );
         sleep(ms(5)).await;

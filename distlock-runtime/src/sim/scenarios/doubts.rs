@@ -26,7 +26,13 @@ fn assert_in_doubt(outcome: &Result<(), LockError>) {
 fn a_key_with_a_short_retention_stays_in_doubt_for_an_extra_ttl_plus_the_settle_time() {
     for (keep, settle, lasts) in [(60, 300, 390), (399, 10, 439), (400, 10, 400)] {
         scenario(async |locks, _| {
-            let pay = || locks.lock("k").idempotent(keep * SECOND).at_most_once();
+            let pay = || {
+                locks
+                    .lock("k")
+                    .idempotent(keep * SECOND)
+                    .name("work")
+                    .at_most_once()
+            };
             let first = pay().recover(settle * SECOND, || async { Ok(None) });
             first.run(fail_after(5 * SECOND)).await.unwrap_err();
 
@@ -42,7 +48,13 @@ fn a_key_with_a_short_retention_stays_in_doubt_for_an_extra_ttl_plus_the_settle_
 #[test]
 fn after_a_crash_the_time_a_key_stays_in_doubt_is_measured_from_the_attempts_deadline() {
     with_slow_store(async |locks, store| {
-        let pay = || locks.lock("k").idempotent(600 * SECOND).at_most_once();
+        let pay = || {
+            locks
+                .lock("k")
+                .idempotent(600 * SECOND)
+                .name("work")
+                .at_most_once()
+        };
 
         // Drop the writes that would record the end of the attempt. To the store, the call then
         // appears to have crashed.

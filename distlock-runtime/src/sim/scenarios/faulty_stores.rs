@@ -224,7 +224,10 @@ fn an_unanswered_result_lookup_does_not_delay_a_waiter() {
         let request = || locks.lock("k").wait(ms(60_000));
         tokio::try_join!(
             request().run(work(ms(200))),
-            request().idempotent(ms(60_000)).run(work(ms(0)))
+            request()
+                .idempotent(ms(60_000))
+                .name("work")
+                .run(work(ms(0)))
         )
         .unwrap();
         assert_eq!(age(), ms(200));
@@ -259,7 +262,11 @@ fn a_multi_key_lease_expires_if_only_some_of_its_locks_are_renewed() {
 #[test]
 fn a_nested_call_returns_after_one_command_timeout_if_the_store_rejects_its_result() {
     with(Fault::RefusesResults, async |locks| {
-        let nested = locks.lock("k").idempotent(ms(3_600_000)).run(work(ms(0)));
+        let nested = locks
+            .lock("k")
+            .idempotent(ms(3_600_000))
+            .name("work")
+            .run(work(ms(0)));
         locks.lock("k").run(nested).await.unwrap();
         assert_eq!(age().as_secs(), 3);
     });
@@ -274,7 +281,11 @@ fn an_attempt_whose_result_is_rejected_lasts_as_long_as_its_detached_work() {
             detached = crate::Lease::current().unwrap().retain();
             Ok::<_, LockError>(())
         };
-        let request = locks.lock("k").ttl(ms(3_000)).idempotent(ms(5_000));
+        let request = locks
+            .lock("k")
+            .ttl(ms(3_000))
+            .idempotent(ms(5_000))
+            .name("work");
         let request = request.at_most_once().keep_doubt(ms(3_600_000));
         request.run(function).await.unwrap();
 

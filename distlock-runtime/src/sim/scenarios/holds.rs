@@ -116,7 +116,7 @@ fn min_hold_is_rejected_where_it_cannot_be_enforced() {
         let lock = || locks.lock("k").min_hold(ms(5_000));
         for refused in [
             lock().ttl(ms(9_000)).run(hang()).await,
-            lock().idempotent(ms(60_000)).run(hang()).await,
+            lock().idempotent(ms(60_000)).name("work").run(hang()).await,
             locks.lock("k").run(lock().run(hang())).await,
         ] {
             assert!(

@@ -22,7 +22,7 @@ const KEEP: Duration = ms(600_000);
 const SECOND_REQUEST: Duration = ms(15);
 
 async fn pay(locks: &LockManager, receipt: u32) -> Result<u32, LockError> {
-    let request = locks.lock("k").idempotent(KEEP);
+    let request = locks.lock("k").idempotent(KEEP).name("work");
     request.run(async { Ok(receipt) }).await
 }
 
@@ -71,7 +71,7 @@ fn giving_up_a_nested_calls_save_does_not_release_its_callers_lock() {
     with_slow_store(async |locks, store| {
         store.lose_all(|_, lock| lock.save.is_some());
         let outer = locks.lock("k").run(async {
-            let nested = locks.lock("k").idempotent(ms(1_000));
+            let nested = locks.lock("k").idempotent(ms(1_000)).name("work");
             nested.run(work(ms(0))).await?;
 
             sleep(ms(5_000)).await;
@@ -114,11 +114,15 @@ fn giving_up_a_save_does_not_release_a_lock_that_background_work_retains() {
     with_slow_store(async |locks, store| {
         store.lose_all(|_, lock| lock.save.is_some());
         let mut closure = None;
-        let call = locks.lock("k").idempotent(ms(1_000)).run(async {
-            let lease = Lease::current().unwrap();
-            closure = Some((lease.retain(), lease));
-            Ok::<_, LockError>(())
-        });
+        let call = locks
+            .lock("k")
+            .idempotent(ms(1_000))
+            .name("work")
+            .run(async {
+                let lease = Lease::current().unwrap();
+                closure = Some((lease.retain(), lease));
+                Ok::<_, LockError>(())
+            });
         call.await.unwrap();
 
         let (retention, lease) = closure.unwrap();
@@ -206,7 +210,11 @@ fn a_lock_is_not_handed_over_after_a_save_has_found_it_lost() {
             };
 
             // Drop the nested call before the store has rejected its result.
-            let nested = locks.lock("k").idempotent(KEEP).run(lose_to_a_rival);
+            let nested = locks
+                .lock("k")
+                .idempotent(KEEP)
+                .name("work")
+                .run(lose_to_a_rival);
             timeout(ms(5), nested).await.unwrap_err();
             Ok::<_, LockError>(lease)
         });

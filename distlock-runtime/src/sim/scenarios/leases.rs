@@ -76,8 +76,13 @@ fn a_lock_survives_an_outage_for_about_two_thirds_of_its_ttl_in_the_worst_case()
 fn the_work_can_run_twice_if_an_outage_lasts_over_two_thirds_of_the_ttl() {
     for (outage, expected) in [(ms(19_990), 1), (ms(20_010), 2)] {
         scenario(async |locks, store| {
-            let request =
-                |locks: &LockManager| locks.lock("k").wait(ms(5_000)).idempotent(ms(600_000));
+            let request = |locks: &LockManager| {
+                locks
+                    .lock("k")
+                    .wait(ms(5_000))
+                    .idempotent(ms(600_000))
+                    .name("work")
+            };
             let other = manager(&store).await;
             let first = request(&locks).run(async {
                 fail_before_a_renewal(&Lease::current().unwrap(), &store).await;

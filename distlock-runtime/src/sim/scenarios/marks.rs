@@ -16,6 +16,7 @@ async fn pay(locks: &LockManager, key: String, time: Duration) -> Result<(), Loc
     let request = locks.lock(key).ttl(ms(5_000)).wait(ms(60_000));
     request
         .idempotent(ms(3_600_000))
+        .name("work")
         .at_most_once()
         .run(work(time))
         .await
@@ -115,7 +116,10 @@ fn failed_writes_of_the_at_most_once_marker_are_retried_with_the_configured_back
         store.lose_all(|method, _| method == "replace_result");
         let backoff = crate::Backoff::new(ms(8_000), ms(8_000)).unwrap();
         let request = locks.lock("k").ttl(ms(3_000)).retry(2).backoff(backoff);
-        let call = request.idempotent(ms(3_600_000)).at_most_once();
+        let call = request
+            .idempotent(ms(3_600_000))
+            .name("work")
+            .at_most_once();
 
         call.run(hang()).await.unwrap_err();
         assert!(age() >= ms(3 * 1_000 + 2 * 4_000), "{:?}", age());
@@ -127,7 +131,11 @@ fn failed_writes_of_the_at_most_once_marker_are_retried_with_the_configured_back
 #[test]
 fn background_cleanup_does_not_keep_retrying_on_a_slow_store() {
     with_slow_store(async |locks, store| {
-        let request = locks.lock("k").ttl(ms(5_000)).idempotent(ms(3_600_000));
+        let request = locks
+            .lock("k")
+            .ttl(ms(5_000))
+            .idempotent(ms(3_600_000))
+            .name("work");
         let slow_down = async {
             store.delay(ms(2_000));
             Ok::<_, LockError>(())
@@ -149,7 +157,11 @@ fn background_cleanup_does_not_keep_retrying_on_a_slow_store() {
 #[test]
 fn an_at_most_once_call_extends_its_deadline_even_on_a_slow_store() {
     with_slow_store(async |locks, store| {
-        let request = locks.lock("k").ttl(ms(7_000)).idempotent(ms(3_600_000));
+        let request = locks
+            .lock("k")
+            .ttl(ms(7_000))
+            .idempotent(ms(3_600_000))
+            .name("work");
         let slow_down = async {
             store.delay(ms(2_400));
             work(ms(90_000)).await
@@ -172,7 +184,11 @@ fn an_at_most_once_call_deletes_its_marker_before_it_returns() {
                 Ok::<_, LockError>(())
             };
 
-            let call = locks.lock(key).idempotent(ms(3_600_000)).at_most_once();
+            let call = locks
+                .lock(key)
+                .idempotent(ms(3_600_000))
+                .name("work")
+                .at_most_once();
             let paid = call.run(body).await;
             assert!(!store.has_result(&format!("{key}%distlock.mark")), "{key}");
             paid
@@ -218,7 +234,11 @@ fn a_shutdown_waits_for_marker_cleanup_after_a_transaction_saves_the_result() {
             lease.set_saved_in_transaction(true);
             Ok::<_, LockError>(7)
         };
-        let call = locks.lock("k").idempotent(ms(3_600_000)).at_most_once();
+        let call = locks
+            .lock("k")
+            .idempotent(ms(3_600_000))
+            .name("work")
+            .at_most_once();
         call.run(commit).await.unwrap();
 
         store.delay(ms(100));

@@ -232,7 +232,7 @@ fn unpolled_calls_do_not_use_up_the_limit_on_requests_in_flight() {
 #[test]
 fn a_nested_calls_result_is_saved_after_an_outage_ends() {
     with_slow_store(async |locks, store| {
-        let pay = || locks.lock("k").idempotent(ms(600_000));
+        let pay = || locks.lock("k").idempotent(ms(600_000)).name("work");
         let nested = pay().run(take_down(&locks, &store).map(Ok::<(), LockError>));
         locks.lock("k").run(nested).await.unwrap();
         // The outer lease expires during the outage.
@@ -275,7 +275,13 @@ fn a_result_whose_save_is_delayed_by_an_outage_is_returned_to_a_retry_in_another
             .build()
             .await
             .unwrap();
-        let pay = |locks: &LockManager| locks.lock("k").wait(ms(60_000)).idempotent(ms(600_000));
+        let pay = |locks: &LockManager| {
+            locks
+                .lock("k")
+                .wait(ms(60_000))
+                .idempotent(ms(600_000))
+                .name("work")
+        };
         pay(&locks)
             .run(take_down(&locks, &store).map(Ok::<(), LockError>))
             .await
@@ -294,6 +300,7 @@ fn save_result(locks: &LockManager) -> impl Future<Output = Result<(), LockError
         .lock("k")
         .ttl(ms(3_000))
         .idempotent(ms(3_600_000))
+        .name("work")
         .run(work(ms(10)))
 }
 

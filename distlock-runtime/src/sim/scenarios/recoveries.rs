@@ -42,7 +42,7 @@ impl Provider {
             sleep(self.search_time).await;
             Ok((age() >= self.visible_at).then_some(()))
         };
-        let request = request.idempotent(DAY).at_most_once();
+        let request = request.idempotent(DAY).name("work").at_most_once();
         Box::pin(request.recover(self.settle, search).run(charge)).await
     }
 
@@ -122,7 +122,7 @@ fn a_retry_soon_after_a_crash_fails_with_an_in_doubt_error() {
         let mut crashing = Process::new(1, 0.0);
         Arc::get_mut(&mut crashing).unwrap().start = here().start;
         crashing.spawn(async move {
-            let request = order(&manager(&store).await).idempotent(DAY);
+            let request = order(&manager(&store).await).idempotent(DAY).name("work");
             request.at_most_once().run(hang()).await
         });
         sleep(SECOND).await;

@@ -12,7 +12,11 @@ use crate::{Lease, LockRequest, OnLost};
 const KEEP: Duration = ms(600_000);
 
 async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
-    request.idempotent(KEEP).run(async { Ok(receipt) }).await
+    request
+        .idempotent(KEEP)
+        .name("work")
+        .run(async { Ok(receipt) })
+        .await
 }
 
 /// Simulates a payment that returns receipt number 1. The payment retains its lock, as
@@ -24,7 +28,12 @@ async fn pay_and_retain(locks: &LockManager) -> Result<u32, LockError> {
         retentions.push(Lease::current().unwrap().retain());
         Ok(1)
     };
-    locks.lock("k").idempotent(KEEP).run(retain).await
+    locks
+        .lock("k")
+        .idempotent(KEEP)
+        .name("work")
+        .run(retain)
+        .await
 }
 
 /// Drops every request that includes a result. Plain renewals still arrive.
@@ -146,7 +155,11 @@ fn a_nested_call_reports_a_lost_lock_if_its_save_is_rejected() {
         // Use `OnLost::Finish` so that the outer function keeps running after the lock is lost, and
         // can check the outcome of the nested call.
         let outer = locks.lock("k").on_lost(OnLost::Finish).run(async {
-            let nested = locks.lock("k").idempotent(KEEP).run(lose_to_a_rival);
+            let nested = locks
+                .lock("k")
+                .idempotent(KEEP)
+                .name("work")
+                .run(lose_to_a_rival);
             assert_eq!(loss(nested).await.0, LostReason::Gone);
             Ok::<_, LockError>(())
         });

@@ -25,7 +25,12 @@ fn nested_function_does_not_start_if_the_lease_expires_during_result_lookup() {
     scenario(async |locks, store| {
         let outer = request(&locks).run(async {
             store.delay(ms(100));
-            let mut nested = pin!(request(&locks).idempotent(HOUR).run(must_not_start()));
+            let mut nested = pin!(
+                request(&locks)
+                    .idempotent(HOUR)
+                    .name("work")
+                    .run(must_not_start())
+            );
             assert!(nested.as_mut().now_or_never().is_none());
 
             here().freeze(ms(60_000));
@@ -39,7 +44,7 @@ fn nested_function_does_not_start_if_the_lease_expires_during_result_lookup() {
 #[test]
 fn function_does_not_start_if_the_lock_is_lost_during_recover() {
     scenario(async |locks, store| {
-        let pay = || request(&locks).idempotent(HOUR).at_most_once();
+        let pay = || request(&locks).idempotent(HOUR).name("work").at_most_once();
         let fail = async { Err(LockError::NotInstalled) };
         pay().run(fail).await.unwrap_err();
         sleep(ms(2_000)).await;

@@ -18,7 +18,11 @@ async fn pay(
     locks: &LockManager,
     body: impl Future<Output = Result<(), LockError>>,
 ) -> Result<(), LockError> {
-    let request = locks.lock("k").retry(3).idempotent(KEEP_RESULT);
+    let request = locks
+        .lock("k")
+        .retry(3)
+        .idempotent(KEEP_RESULT)
+        .name("work");
     request.at_most_once().run(body).await
 }
 

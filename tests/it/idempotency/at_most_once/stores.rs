@@ -95,7 +95,7 @@ async fn forget_deletes_a_result_even_if_a_store_wrapper_transforms_saved_result
     let builder = LockManager::builder().store(Decoding::default());
     let locks = builder.build().await.unwrap();
     for receipt in [1, 2] {
-        let request = locks.lock("k").idempotent(DAY);
+        let request = locks.lock("k").idempotent(DAY).name("work");
         let paid = request.run(async { Ok::<_, LockError>(receipt) }).await;
         assert_eq!(paid.unwrap(), receipt);
         assert!(locks.forget("k").await.unwrap());
@@ -107,7 +107,7 @@ async fn a_key_in_doubt_can_be_cleared_on_a_store_without_status() {
     let builder = LockManager::builder().store(Minimal::default());
     let locks = builder.build().await.unwrap();
     let pay = |outcome| {
-        let request = locks.lock("k").idempotent(DAY).at_most_once();
+        let request = locks.lock("k").idempotent(DAY).name("work").at_most_once();
         request.run(async move { outcome })
     };
 
@@ -186,7 +186,7 @@ impl Store for Tenant {
 async fn a_wrapper_that_rewrites_keys_also_applies_to_the_at_most_once_marker() {
     let builder = LockManager::builder().store(Tenant::default());
     let locks = builder.build().await.unwrap();
-    let request = locks.lock("k").idempotent(DAY).at_most_once();
+    let request = locks.lock("k").idempotent(DAY).name("work").at_most_once();
     let mark = request.run(async {
         let mark = Lock::new("k%distlock.mark", "", SECOND);
         Ok::<_, LockError>(locks.store().result(mark).await.unwrap())
@@ -195,7 +195,7 @@ async fn a_wrapper_that_rewrites_keys_also_applies_to_the_at_most_once_marker() 
 }
 
 async fn pay(locks: &LockManager, returned: Result<u32, PayError>) -> Result<u32, PayError> {
-    let request = locks.lock("k").idempotent(DAY).at_most_once();
+    let request = locks.lock("k").idempotent(DAY).name("work").at_most_once();
     request
         .recover(20 * SECOND, || async { Ok(None) })
         .run(async { returned })
@@ -326,6 +326,7 @@ async fn another_process_never_mistakes_a_running_call_for_a_finished_one() {
     locks
         .lock("k")
         .idempotent(DAY)
+        .name("work")
         .at_most_once()
         .run(watch)
         .await

@@ -19,7 +19,7 @@ async fn on(store: &TestStore) -> LockManager {
 async fn a_result_is_still_saved_if_the_lock_is_lost_but_remains_free() {
     let store = TestStore::new();
     let locks = on(&store).await;
-    let lost = locks.lock("k").idempotent(DAY).run(async {
+    let lost = locks.lock("k").idempotent(DAY).name("work").run(async {
         store.lose("k");
         Ok::<_, LockError>(7)
     });
@@ -53,6 +53,7 @@ async fn a_nested_calls_result_is_still_saved_if_the_lock_is_lost_but_remains_fr
         locks
             .lock("k")
             .idempotent(DAY)
+            .name("work")
             .run(async {
                 store.lose("k");
                 Ok::<_, LockError>(7)
@@ -70,6 +71,7 @@ async fn nested_idempotent_calls_need_different_keys() {
     let error = locks
         .lock("k")
         .idempotent(DAY)
+        .name("work")
         .run(nested)
         .await
         .unwrap_err();
@@ -85,7 +87,13 @@ async fn nested_idempotent_calls_need_different_keys() {
     );
     let nested = pay(locks.lock("another"), &work);
     assert_eq!(
-        locks.lock("k").idempotent(DAY).run(nested).await.unwrap(),
+        locks
+            .lock("k")
+            .idempotent(DAY)
+            .name("work")
+            .run(nested)
+            .await
+            .unwrap(),
         1
     );
 }
@@ -119,7 +127,7 @@ async fn a_result_that_cannot_be_saved_is_still_returned_and_retries_fail_withou
     ] {
         let runs = AtomicU32::new(0);
         let run = || {
-            locks.lock(bad).idempotent(DAY).run(async {
+            locks.lock(bad).idempotent(DAY).name("work").run(async {
                 runs.fetch_add(1, Ordering::SeqCst);
                 Ok::<_, LockError>(Bad(bad))
             })
@@ -173,6 +181,7 @@ async fn a_panic_while_deserializing_a_result_becomes_an_error() {
         locks
             .lock("k")
             .idempotent(DAY)
+            .name("work")
             .run(async { Ok::<_, LockError>(Panics) })
     };
     call().await.unwrap();
@@ -187,10 +196,14 @@ async fn a_shutdown_logs_each_result_that_is_not_saved() {
     crate::events::capture_logs();
     let store = TestStore::new();
     let locks = on(&store).await;
-    let paid = locks.lock("unsaved:at-exit").idempotent(DAY).run(async {
-        store.fail(u32::MAX);
-        Ok::<_, LockError>(7)
-    });
+    let paid = locks
+        .lock("unsaved:at-exit")
+        .idempotent(DAY)
+        .name("work")
+        .run(async {
+            store.fail(u32::MAX);
+            Ok::<_, LockError>(7)
+        });
     assert_eq!(paid.await.unwrap(), 7);
 
     locks.shutdown(Duration::ZERO).await;

@@ -91,6 +91,7 @@ async fn a_call_without_a_fingerprint_does_not_replay_a_fingerprinted_result() {
     locks
         .lock("k")
         .idempotent(DAY)
+        .name("work")
         .fingerprint(&100)
         .run(async { Ok::<_, LockError>(100) })
         .await
@@ -98,6 +99,7 @@ async fn a_call_without_a_fingerprint_does_not_replay_a_fingerprinted_result() {
     let other = locks
         .lock("k")
         .idempotent(DAY)
+        .name("work")
         .run(async { Ok::<_, LockError>(200) })
         .await;
     assert!(
@@ -113,6 +115,7 @@ async fn manual_calls_do_not_replay_the_result_of_an_annotated_function() {
     let refunded: Result<(), LockError> = locks
         .lock("event:1")
         .idempotent(DAY)
+        .name("work")
         .run(async { Ok(()) })
         .await;
     assert!(

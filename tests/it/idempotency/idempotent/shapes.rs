@@ -222,12 +222,19 @@ async fn a_saved_result_is_replayed_after_an_optional_field_is_added_to_its_type
     locks
         .lock("k")
         .idempotent(DAY)
+        .name("work")
         .run(async { Ok::<_, LockError>(Before { number: 7 }) })
         .await
         .unwrap();
     let unused = async { Err::<Receipt, _>(LockError::NotInstalled) };
     assert_eq!(
-        locks.lock("k").idempotent(DAY).run(unused).await.unwrap(),
+        locks
+            .lock("k")
+            .idempotent(DAY)
+            .name("work")
+            .run(unused)
+            .await
+            .unwrap(),
         Receipt {
             number: 7,
             cents: None

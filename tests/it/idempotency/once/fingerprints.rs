@@ -236,7 +236,11 @@ async fn any_serializable_parameter_can_be_compared() {
     let first = pay!(locks, ; seats: Seats = seats(1)).unwrap();
     assert_eq!(pay!(locks, ; seats: Seats = seats(1)).unwrap(), first);
     assert_differs_in(pay!(locks, ; seats: Seats = seats(2)), "seats");
-    let explicit = locks.lock("other").idempotent(DAY).fingerprint(&seats(1));
+    let explicit = locks
+        .lock("other")
+        .idempotent(DAY)
+        .name("work")
+        .fingerprint(&seats(1));
     explicit.check().unwrap();
 }
 

@@ -81,7 +81,11 @@ async fn time_spent_in_recover_does_not_count_toward_the_max_hold_of_a_rerun() {
 async fn max_hold_still_limits_a_rerun() {
     let (_, locks, _) = start().await;
     let request = || {
-        let request = locks.lock("k").max_hold(6 * SECOND).idempotent(DAY);
+        let request = locks
+            .lock("k")
+            .max_hold(6 * SECOND)
+            .idempotent(DAY)
+            .name("work");
         request
             .at_most_once()
             .recover(Duration::ZERO, || search(None))

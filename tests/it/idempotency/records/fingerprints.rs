@@ -15,6 +15,7 @@ async fn replays(locks: &LockManager, fingerprint: impl Serialize) -> bool {
     match locks
         .lock("k")
         .idempotent(LONG)
+        .name("work")
         .fingerprint(&fingerprint)
         .run(async { Ok(2) })
         .await
@@ -30,6 +31,7 @@ async fn are_equal(locks: &LockManager, first: impl Serialize, retry: impl Seria
     locks
         .lock("k")
         .idempotent(LONG)
+        .name("work")
         .fingerprint(&first)
         .run(async { Ok::<_, LockError>(1) })
         .await

@@ -41,34 +41,54 @@ async fn replays(members: &str, call: impl Future<Output = Result<u32, LockError
     }
 }
 
-#[tokio::test]
-async fn an_unnamed_request_shares_a_result_with_a_named_one_unless_the_name_is_ours() {
-    capture_logs();
-    let run = async |locks: &LockManager, name: Option<&str>, value: u32| {
-        let request = name.into_iter().fold(
-            locks.lock("k").idempotent(LONG),
-            distlock::IdempotentRequest::name,
-        );
-        request.run(async { Ok::<_, LockError>(value) }).await
-    };
+async fn request(locks: &LockManager, name: &str, value: u32) -> Result<u32, LockError> {
+    let request = locks.lock("k").idempotent(LONG).name(name);
+    request.run(async { Ok(value) }).await
+}
 
-    for name in [
-        "added name",
-        "distlock run",
-        "distlock http",
-        "distlock job",
-    ] {
-        for names in [[None, Some(name)], [Some(name), None]] {
-            let locks = LockManager::in_memory();
-            run(&locks, names[0], 1).await.unwrap();
-            match run(&locks, names[1], 2).await {
-                Ok(1) => assert_eq!(name, "added name"),
-                Err(LockError::DifferentRequest { .. }) => assert_ne!(name, "added name"),
-                other => panic!("{other:?}"),
-            }
-        }
+#[tokio::test]
+async fn a_refund_request_does_not_return_the_result_of_a_payment() {
+    let locks = LockManager::in_memory();
+    request(&locks, "pay", 1).await.unwrap();
+
+    let refund = request(&locks, "refund", 2).await;
+    assert!(
+        matches!(refund, Err(LockError::DifferentRequest { .. })),
+        "{refund:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_request_replays_a_result_without_a_name_unless_its_name_is_ours() {
+    capture_logs();
+    let locks = with_record(r#"{"result":7}"#).await;
+
+    assert_eq!(request(&locks, "added name", 0).await.unwrap(), 7);
+    assert!(!logs_containing(Level::WARN, "saved without a name").is_empty());
+
+    for name in ["distlock run", "distlock http", "distlock job"] {
+        let ours = request(&locks, name, 0).await;
+        assert!(
+            matches!(ours, Err(LockError::DifferentRequest { .. })),
+            "{name}: {ours:?}"
+        );
     }
-    assert!(!logs_containing(Level::WARN, "a request without a name").is_empty());
+}
+
+#[tokio::test]
+async fn a_request_that_saves_a_result_rejects_a_template_that_was_not_filled_in() {
+    let locks = LockManager::in_memory();
+    let pay = |key: String| locks.lock(key).idempotent(LONG).name("pay");
+
+    let never = async { panic!("the work ran") };
+    let unfilled: Result<(), LockError> = pay("order:<id>".into()).run(never).await;
+    assert!(unfilled.is_err_and(|error| error.is_invalid_key()));
+
+    for id in [1, 2] {
+        let key = distlock::key!("order:<id>").unwrap();
+        let paid = pay(key.into()).run(async { Ok::<_, LockError>(id) }).await;
+        assert_eq!(paid.unwrap(), id);
+    }
 }
 
 #[tokio::test]

@@ -21,7 +21,8 @@ async fn pay(
         .lock(key)
         .ttl(Duration::from_secs(6))
         .wait(LONG)
-        .idempotent(FOREVER);
+        .idempotent(FOREVER)
+        .name("work");
     request.run(async { Ok(work.await.to_owned()) }).await
 }
 
@@ -86,6 +87,7 @@ mod postgres {
         locks
             .lock("k")
             .idempotent(FOREVER)
+            .name("work")
             .run(async { Ok::<_, LockError>("first".to_owned()) })
             .await
             .unwrap();
@@ -101,6 +103,7 @@ mod postgres {
         locks
             .lock(key)
             .idempotent(FOREVER)
+            .name("work")
             .run(async { Ok::<_, LockError>("first".to_owned()) })
             .await
             .unwrap();

@@ -91,6 +91,7 @@ async fn replays<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned>(
         locks
             .lock(&key)
             .idempotent(LONG)
+            .name("work")
             .run(async { Ok(value.expect("it ran again")) })
     };
     call(Some(value.clone())).await.unwrap();

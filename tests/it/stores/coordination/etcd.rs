@@ -298,6 +298,7 @@ async fn the_hourly_cleanup_deletes_a_result_after_its_retention_period(
     locks
         .lock("k")
         .idempotent(Duration::from_secs(seconds))
+        .name("work")
         .run(async { Ok::<_, LockError>(1) })
         .await
         .unwrap();
@@ -415,6 +416,7 @@ async fn bad_logins_are_rejected_and_a_rotated_password_is_picked_up() {
             .lock("k")
             .wait(LONG)
             .idempotent(2 * 3_600 * TIMEOUT)
+            .name("work")
             .run(async { Ok::<_, LockError>(1) })
             .await
     });
@@ -510,7 +512,7 @@ async fn an_idempotent_call_does_not_run_without_permission_to_save_its_result()
 /// Asserts that an idempotent call fails with a permission error before its function starts.
 async fn never_starts(request: distlock::LockRequest) {
     let body = async { panic!("the function has started") };
-    let outcome: Result<(), LockError> = request.idempotent(FOREVER).run(body).await;
+    let outcome: Result<(), LockError> = request.idempotent(FOREVER).name("work").run(body).await;
     let error = outcome.unwrap_err();
     assert!(
         !error.is_transient()

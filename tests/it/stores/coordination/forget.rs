@@ -20,7 +20,11 @@ pub(super) async fn spares_a_newer_result(
         connect(url_at(&proxy.address())).await,
     );
     let pay = async |receipt: u32| {
-        let request = locks.lock("forgotten").wait(LONG).idempotent(FOREVER);
+        let request = locks
+            .lock("forgotten")
+            .wait(LONG)
+            .idempotent(FOREVER)
+            .name("work");
         request
             .run(async { Ok::<_, LockError>(receipt) })
             .await

@@ -276,6 +276,7 @@ async fn expired_results_are_deleted() {
             // On a slow machine, 1,000 saves can take longer than the default ttl.
             .ttl(FOREVER / 2)
             .idempotent(keep)
+            .name("work")
             .run(async { Ok::<_, LockError>(1) })
     };
     let saves = (0..1_000).map(|key| save(key, if key % 2 == 0 { TIMEOUT } else { FOREVER }));
@@ -550,7 +551,11 @@ async fn try_a_payment(url: String) -> &'static str {
         );
     }
     for value in [1, 2] {
-        let charge = locks.lock("order").idempotent(LONG).at_most_once();
+        let charge = locks
+            .lock("order")
+            .idempotent(LONG)
+            .name("work")
+            .at_most_once();
         let charged = charge.run(async { Ok::<_, LockError>(value) }).await;
         assert_eq!(charged.unwrap(), 1);
     }

@@ -171,7 +171,10 @@ async fn a_mark_survives_a_crash_with_synchronous_commit_off(
     };
     let bodies: Vec<_> = (0..count).map(|_| Body::default()).collect();
     for (id, body) in bodies.iter().enumerate() {
-        let request = locks.lock(format!("order:{id}")).idempotent(FOREVER);
+        let request = locks
+            .lock(format!("order:{id}"))
+            .idempotent(FOREVER)
+            .name("work");
         let work = body.clone().future(Ok::<_, LockError>(0_u64));
         tokio::spawn(request.at_most_once().run(work));
     }
@@ -186,7 +189,10 @@ async fn a_mark_survives_a_crash_with_synchronous_commit_off(
         .await;
     let later = connect(&server.url()).await;
     for id in 0..count {
-        let request = later.lock(format!("order:{id}")).idempotent(FOREVER);
+        let request = later
+            .lock(format!("order:{id}"))
+            .idempotent(FOREVER)
+            .name("work");
         let work = async { Ok::<_, LockError>(0_u64) };
         let retried = request.at_most_once().run(work).await;
         assert!(

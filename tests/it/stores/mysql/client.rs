@@ -336,7 +336,7 @@ async fn an_uncontended_call_takes_two_round_trips_unless_the_clock_has_jumped()
     for (is_at_most_once, round_trips) in [(false, 2), (true, 4)] {
         eventually("the round trips of an idempotent call", async || {
             requests.store(0, SeqCst);
-            let request = locks.lock("key").idempotent(LONG);
+            let request = locks.lock("key").idempotent(LONG).name("work");
             let work = async { Ok::<_, distlock::LockError>(1) };
             if is_at_most_once {
                 request.at_most_once().run(work).await
@@ -664,7 +664,7 @@ async fn a_permanent_server_error_is_reported_without_a_flood_of_logins() {
 }
 
 async fn pay_at_most_once(request: distlock::LockRequest) -> Result<u32, distlock::LockError> {
-    let request = request.idempotent(LONG).at_most_once();
+    let request = request.idempotent(LONG).name("work").at_most_once();
     Box::pin(request.run(async { Ok(1) })).await
 }
 

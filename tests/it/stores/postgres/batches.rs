@@ -47,6 +47,7 @@ async fn calls_share_transactions_and_use_at_most_five_connections() {
         locks
             .lock(id.to_string())
             .idempotent(LONG)
+            .name("work")
             .run(async move { Ok::<_, LockError>(paid) })
     };
     try_join_all((0..200).map(|id| pay(id, id))).await.unwrap();

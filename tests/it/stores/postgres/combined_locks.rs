@@ -153,7 +153,10 @@ async fn a_nested_call_saves_its_result_in_its_transaction() {
     let (_database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     let nested = |value: u32| {
-        let (request, transaction) = (locks.lock("seat").idempotent(LONG), &transaction);
+        let (request, transaction) = (
+            locks.lock("seat").idempotent(LONG).name("work"),
+            &transaction,
+        );
         request.at_most_once().run(async move {
             postgres::save(transaction, &Lease::current().unwrap(), &value).await?;
             transaction.batch_execute("COMMIT").await.unwrap();

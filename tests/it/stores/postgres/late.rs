@@ -47,7 +47,14 @@ async fn a_stalled_duplicate_finds_the_result_after_a_cleanup() {
     let body = Body::default();
     let pay = |locks: &LockManager, receipt: u32| {
         let work = body.clone().future(Ok::<_, LockError>(receipt));
-        tokio::spawn(locks.lock("k").retry(3).idempotent(FOREVER).run(work))
+        tokio::spawn(
+            locks
+                .lock("k")
+                .retry(3)
+                .idempotent(FOREVER)
+                .name("work")
+                .run(work),
+        )
     };
 
     let first = pay(&locks, 1);
@@ -109,7 +116,11 @@ async fn a_batch_does_not_confirm_the_mark_of_another_call() {
     let lasting = lasting.build().await.unwrap();
 
     // A mark is sent with its lock only after an earlier call has checked the server.
-    let earlier = brief.lock("earlier").idempotent(FOREVER).at_most_once();
+    let earlier = brief
+        .lock("earlier")
+        .idempotent(FOREVER)
+        .name("work")
+        .at_most_once();
     earlier.run(async { Ok::<_, LockError>(()) }).await.unwrap();
 
     let slow = "CREATE TABLE granted_twice (key text);
@@ -125,8 +136,9 @@ async fn a_batch_does_not_confirm_the_mark_of_another_call() {
 
     eventually("a batch that grants one key twice", async || {
         let key = fastrand::u64(..).to_string();
-        let request =
-            |locks: &LockManager, key: &str, ttl| locks.lock(key).ttl(ttl).idempotent(FOREVER);
+        let request = |locks: &LockManager, key: &str, ttl| {
+            locks.lock(key).ttl(ttl).idempotent(FOREVER).name("work")
+        };
         let nothing = async || Ok::<_, LockError>(());
         let checks_mark = async {
             let mark = format!(
@@ -166,7 +178,11 @@ async fn a_release_does_not_delete_the_mark_of_another_attempt() {
         database.run(replace).await;
         Ok::<_, LockError>(())
     };
-    let request = locks.lock("k").idempotent(FOREVER).at_most_once();
+    let request = locks
+        .lock("k")
+        .idempotent(FOREVER)
+        .name("work")
+        .at_most_once();
     request.run(replaces_mark).await.unwrap();
     locks.shutdown(LONG).await;
 

@@ -40,6 +40,7 @@ async fn blocked_statements_time_out_on_the_server(
         .lock("paid")
         .wait(LONG)
         .idempotent(FOREVER)
+        .name("work")
         .run(async { Ok::<_, LockError>(()) })
         .await
         .unwrap();
@@ -107,6 +108,7 @@ async fn a_client_that_stops_reading_does_not_keep_rows_locked() {
     let pay = |key: u32| {
         deaf.lock(key.to_string())
             .idempotent(FOREVER)
+            .name("work")
             .run(async { Ok::<_, LockError>("r".repeat(900_000)) })
     };
     // This may take several tries, because the batch is never sent if its connection still has to
@@ -242,7 +244,7 @@ async fn a_short_wait_timeout_does_not_shorten_the_statement_timeout_for_saving_
 
     eventually("a call within its `wait`", async || {
         let request = locks.lock(uuid::Uuid::new_v4().to_string());
-        let request = request.wait(2 * TIMEOUT).idempotent(FOREVER);
+        let request = request.wait(2 * TIMEOUT).idempotent(FOREVER).name("work");
         let work = async { Ok::<_, LockError>(()) };
         if is_at_most_once {
             request.at_most_once().run(work).await.is_ok()

@@ -84,7 +84,7 @@ async fn lock_managers_keep_working_while_a_backup_delays_the_index_build() {
         database.query(&builds).await.len() == 1
     })
     .await;
-    let payment = locks.lock("k").idempotent(LONG);
+    let payment = locks.lock("k").idempotent(LONG).name("work");
     payment.run(async { Ok::<_, LockError>(1) }).await.unwrap();
     assert!(pages(locks).await >= 30, "an invalid index doesn't count");
 

@@ -283,7 +283,11 @@ async fn a_new_primary_that_restarts_read_only_keeps_its_results() {
     let locks = connect("postgres", &former, &promoted).await;
     until_on(&locks, &promoted).await;
     let pay = |receipt: u8| {
-        let request = locks.lock("order").wait(LONG).idempotent(10 * LONG);
+        let request = locks
+            .lock("order")
+            .wait(LONG)
+            .idempotent(10 * LONG)
+            .name("work");
         request.run(async move { Ok::<_, distlock::LockError>(receipt) })
     };
     assert_eq!(pay(1).await.unwrap(), 1);

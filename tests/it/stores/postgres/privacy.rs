@@ -109,7 +109,7 @@ async fn no_work_starts_with_incomplete_privileges_that_are_granted_later(#[case
     database.run(&incomplete).await;
 
     let pay = |receipt: u8| {
-        let request = locks.lock("k").idempotent(FOREVER);
+        let request = locks.lock("k").idempotent(FOREVER).name("work");
         request.run(async move { Ok::<_, LockError>(receipt) })
     };
     let error = pay(1).await.unwrap_err().to_string();

@@ -106,6 +106,7 @@ async fn a_key_is_left_in_doubt_if_its_saved_result_is_rolled_back() {
     locks
         .lock("k")
         .idempotent(Duration::from_secs(86_400))
+        .name("work")
         .at_most_once()
         .run(rolls_back)
         .await
@@ -120,7 +121,10 @@ async fn pay_in(transaction: &tokio_postgres::Transaction<'_>, locks: &LockManag
         postgres::save(transaction, &Lease::current().unwrap(), &7).await?;
         Ok::<_, LockError>(7)
     };
-    let request = locks.lock(key).idempotent(Duration::from_secs(86_400));
+    let request = locks
+        .lock(key)
+        .idempotent(Duration::from_secs(86_400))
+        .name("work");
     request.at_most_once().run(saves).await.unwrap();
 }
 
@@ -152,7 +156,10 @@ async fn saving_a_result_in_plain_sql_deletes_the_in_progress_marker() {
         saving.unwrap();
         Ok::<_, LockError>(7)
     };
-    let request = locks.lock("k").idempotent(Duration::from_secs(86_400));
+    let request = locks
+        .lock("k")
+        .idempotent(Duration::from_secs(86_400))
+        .name("work");
     request.at_most_once().run(saves).await.unwrap();
     transaction.commit().await.unwrap();
     eventually("the deletion of the mark", async || {
@@ -192,7 +199,8 @@ async fn a_recovered_result_is_not_returned_to_a_call_with_a_different_fingerpri
         let request = locks
             .lock("k")
             .wait(10 * SHORT_TTL)
-            .idempotent(100 * SHORT_TTL);
+            .idempotent(100 * SHORT_TTL)
+            .name("work");
         let request = request.fingerprint(&cents).at_most_once();
         let request = request.recover(SHORT_TTL, || async { Ok(Some("found".to_owned())) });
         request.run(async { Ok::<_, LockError>("refuse me".to_owned()) })
@@ -246,7 +254,8 @@ async fn batched_calls_create_replace_and_delete_in_progress_markers() {
     let pay = |order: u32| {
         let request = locks
             .lock(format!("order:{order}"))
-            .idempotent(Duration::from_secs(86_400));
+            .idempotent(Duration::from_secs(86_400))
+            .name("work");
         let outcome = match order % 3 {
             0 => Ok(order),
             1 => Err(LockError::NotInstalled),
@@ -334,6 +343,7 @@ async fn waiting_callers_see_the_result_once_the_transaction_commits() {
             .lock("order:42")
             .wait(Duration::from_secs(30))
             .idempotent(Duration::from_secs(60))
+            .name("work")
             .run(async { Ok::<_, LockError>("runs again".to_owned()) })
             .await
     };

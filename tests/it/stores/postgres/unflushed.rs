@@ -125,7 +125,14 @@ async fn a_result_that_is_saved_with_the_release_survives(
     let body = Body::default();
     let pay = |locks: &LockManager, receipt: u32| {
         let work = body.clone().future(Ok::<_, LockError>(receipt));
-        tokio::spawn(locks.lock("k").ttl(FOREVER).idempotent(FOREVER).run(work))
+        tokio::spawn(
+            locks
+                .lock("k")
+                .ttl(FOREVER)
+                .idempotent(FOREVER)
+                .name("work")
+                .run(work),
+        )
     };
     let first = pay(&cluster.locks, 1);
     body.until_running().await;

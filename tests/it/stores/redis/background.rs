@@ -235,6 +235,7 @@ async fn an_idempotent_call_does_not_return_until_its_result_is_saved() {
     delay_release(&link);
     request(&manager)
         .idempotent(FOREVER)
+        .name("work")
         .run(done())
         .await
         .unwrap();

@@ -136,7 +136,11 @@ async fn at_most_once_calls_work_on_keys_that_other_programs_lock_with_set_nx(
     let topology = Topology::start(name).await;
     let locks = topology.connect("").await;
     let once = |key: &str, outcome: Result<u32, LockError>| {
-        let request = locks.lock(key).idempotent(FOREVER).at_most_once();
+        let request = locks
+            .lock(key)
+            .idempotent(FOREVER)
+            .name("work")
+            .at_most_once();
         request.run(async { outcome })
     };
     for key in KEYS {

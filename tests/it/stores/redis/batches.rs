@@ -11,6 +11,7 @@ async fn pay(manager: &LockManager, key: &str, amount: usize) -> Result<usize, L
     manager
         .lock(key)
         .idempotent(LONG)
+        .name("work")
         .run(async { Ok(amount) })
         .await
 }

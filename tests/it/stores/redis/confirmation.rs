@@ -8,7 +8,7 @@ const MARK: &str = "lock:{k%25distlock.mark}:result";
 
 /// Makes an at-most-once call whose function does nothing.
 pub(super) async fn charge(request: LockRequest) -> Result<u32, LockError> {
-    let request = request.idempotent(LONG).at_most_once();
+    let request = request.idempotent(LONG).name("work").at_most_once();
     request.run(async { Ok(7) }).await
 }
 
@@ -16,7 +16,7 @@ pub(super) async fn charge(request: LockRequest) -> Result<u32, LockError> {
 pub(super) async fn not_started(request: LockRequest) -> LockError {
     let body = Body::default();
     body.finish();
-    let request = request.idempotent(LONG).at_most_once();
+    let request = request.idempotent(LONG).name("work").at_most_once();
     let outcome: Result<u32, LockError> = request.run(body.clone().future(Ok(7))).await;
 
     assert_eq!(body.starts(), 0, "{outcome:?}");
@@ -25,7 +25,7 @@ pub(super) async fn not_started(request: LockRequest) -> LockError {
 
 fn spawn_charge(request: LockRequest) -> (Body, JoinHandle<Result<u32, LockError>>) {
     let body = Body::default();
-    let request = request.idempotent(LONG).at_most_once();
+    let request = request.idempotent(LONG).name("work").at_most_once();
     let call = tokio::spawn(request.run(body.clone().future(Ok(7))));
     (body, call)
 }
@@ -196,7 +196,13 @@ async fn a_function_does_not_start_on_a_server_that_lacks_its_lock(#[case] repli
 async fn a_mark_outlives_a_result_that_was_saved_in_a_separate_request() {
     let servers = followed(1, Server::options()).await;
     let locks = connect(&servers[0].url()).await;
-    let once = || locks.lock("k").idempotent(10 * LONG).at_most_once();
+    let once = || {
+        locks
+            .lock("k")
+            .idempotent(10 * LONG)
+            .name("work")
+            .at_most_once()
+    };
 
     let nested = locks.lock("k").run(once().run(async {
         servers[1].writable().await;

@@ -57,9 +57,19 @@ async fn a_full_server_serves_every_request_for_a_held_lock(#[values(0, 1)] acks
         assert!(error.to_string().contains("OOM"), "{error}");
 
         lock("outer").fencing_token(true).run(nothing()).await?;
-        lock("outer").idempotent(FOREVER).run(nothing()).await
+        lock("outer")
+            .idempotent(FOREVER)
+            .name("work")
+            .run(nothing())
+            .await
     });
-    let paying = Box::pin(lock("paid").idempotent(FOREVER).at_most_once().run(work));
+    let paying = Box::pin(
+        lock("paid")
+            .idempotent(FOREVER)
+            .name("work")
+            .at_most_once()
+            .run(work),
+    );
     assert_eq!(Box::pin(lock("outer").run(paying)).await.unwrap(), 7);
     for key in ["outer", "paid"] {
         assert!(locks.status(key).await.unwrap().result.is_some(), "{key}");

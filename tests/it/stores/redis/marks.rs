@@ -8,7 +8,11 @@ use super::*;
 use crate::calls::clear_doubt;
 
 fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
-    request.wait(LONG).idempotent(10 * LONG).at_most_once()
+    request
+        .wait(LONG)
+        .idempotent(10 * LONG)
+        .name("work")
+        .at_most_once()
 }
 
 /// Starts an at-most-once call, and returns once its function is running.
@@ -95,6 +99,7 @@ async fn a_key_is_not_left_in_doubt_if_no_replica_confirms_its_lock() {
         .lock("k")
         .ttl(SHORT_TTL)
         .idempotent(LONG)
+        .name("work")
         .at_most_once();
     let refused = request.run(async { Ok(7) }).await;
     assert!(
@@ -255,6 +260,7 @@ async fn an_at_most_once_call_fails_if_a_wrapper_has_locked_its_in_progress_mark
             .lock(key)
             .ttl(SHORT_TTL)
             .idempotent(LONG)
+            .name("work")
             .at_most_once();
         request.run(async { Ok::<_, LockError>(1) })
     };

@@ -11,7 +11,11 @@ fn redis_6() -> Options {
 
 /// Makes the same request as `#[once]`.
 async fn charge(locks: &LockManager, key: &str) -> Result<u32, LockError> {
-    let request = locks.lock(key).idempotent(FOREVER).at_most_once();
+    let request = locks
+        .lock(key)
+        .idempotent(FOREVER)
+        .name("work")
+        .at_most_once();
     request.run(async { Ok(7) }).await
 }
 

@@ -257,10 +257,15 @@ async fn the_lock_stays_held_until_a_replica_confirms_the_result() {
             .unwrap()
     };
     let (locks, other) = (manager().await, manager().await);
-    let paid = locks.lock("k").wait(LONG).idempotent(FOREVER).run(async {
-        replica.freeze();
-        Ok::<_, LockError>(7)
-    });
+    let paid = locks
+        .lock("k")
+        .wait(LONG)
+        .idempotent(FOREVER)
+        .name("work")
+        .run(async {
+            replica.freeze();
+            Ok::<_, LockError>(7)
+        });
     assert_eq!(paid.await.unwrap(), 7);
     eventually("the result", async || primary.exists(&result_of("k")).await).await;
     passes_and_says(
@@ -347,6 +352,7 @@ async fn replicas_confirm_the_in_progress_marker_and_result_of_a_multi_key_call(
     let request = locks
         .lock_all(["a", "b"])
         .idempotent(FOREVER)
+        .name("work")
         .at_most_once();
     let count = async { Ok::<_, LockError>(waits(&primary).await) };
     let before_the_function = request.run(count).await.unwrap();

@@ -131,7 +131,11 @@ async fn at_most_once_calls_run_only_once_behind_a_sharding_proxy(
 }
 
 async fn charge(locks: &LockManager, key: &str, receipt: u32) -> u32 {
-    let request = locks.lock(key).idempotent(FOREVER).at_most_once();
+    let request = locks
+        .lock(key)
+        .idempotent(FOREVER)
+        .name("work")
+        .at_most_once();
     let charged = request.run(async { Ok::<_, LockError>(receipt) });
     charged.await.unwrap()
 }

@@ -112,7 +112,7 @@ impl Stage<'_> {
             self.ledger.end_payment(Ending::Succeeds)
         });
 
-        let call = request.idempotent(TTL).run(body);
+        let call = request.idempotent(TTL).name("work").run(body);
         let before = self.ledger.payments();
         Box::pin(call.inspect(move |outcome| self.ledger.check_outcome(outcome, before)))
     }

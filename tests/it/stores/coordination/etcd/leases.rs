@@ -11,7 +11,7 @@ const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
 async fn pay_once(locks: &LockManager, key: &str, outcome: Result<u8, LockError>) {
     let is_ok = outcome.is_ok();
-    let request = locks.lock(key).idempotent(LONG).at_most_once();
+    let request = locks.lock(key).idempotent(LONG).name("work").at_most_once();
     let returned = request.keep_doubt(YEAR).run(ready(outcome)).await;
     assert!(is_ok == returned.is_ok(), "{returned:?}");
 }

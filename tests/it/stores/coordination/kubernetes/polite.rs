@@ -57,10 +57,17 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
         match kind {
             "plain" => lock(kind).run(work).await,
             "fenced" => lock(kind).fencing_token(true).run(work).await,
-            "saved" | "replayed" => lock("result").idempotent(FOREVER).run(work).await,
+            "saved" | "replayed" => {
+                lock("result")
+                    .idempotent(FOREVER)
+                    .name("work")
+                    .run(work)
+                    .await
+            }
             _ => {
                 lock(kind)
                     .idempotent(FOREVER)
+                    .name("work")
                     .at_most_once()
                     .run(work)
                     .await

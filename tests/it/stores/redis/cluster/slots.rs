@@ -242,6 +242,7 @@ async fn a_result_is_saved_once_the_slot_migration_ends() {
         .ttl(SHORT_TTL)
         .wait(LONG)
         .idempotent(FOREVER)
+        .name("work")
         .run(async {
             halfway.begin().await;
             Ok::<_, LockError>(1)

@@ -81,7 +81,11 @@ async fn an_isolated_primary_stops_a_running_attempt_but_not_a_plain_lock() {
     let locks = connect(&guarded.url()).await;
     let plain = Call::holding(&locks, "plain", 3 * SHORT_TTL).await;
     let body = Body::default();
-    let request = locks.lock("k").ttl(3 * SHORT_TTL).idempotent(LONG);
+    let request = locks
+        .lock("k")
+        .ttl(3 * SHORT_TTL)
+        .idempotent(LONG)
+        .name("work");
     let running = body.clone().future(Ok::<u32, LockError>(7));
     let call = tokio::spawn(request.at_most_once().run(running));
     body.until_running().await;
