@@ -319,17 +319,14 @@ impl LockRequest {
     /// raises the default to fit `min_hold`. You can't use this option for an idempotent call, or
     /// inside a function that holds the same key.
     ///
-    /// When a call with `permits` finishes early, it shortens its lease with one more request. If
-    /// the process then dies, the permit expires about a second after `min_hold`. The same goes for
-    /// a guard that you [`release`](LockGuard::release), but not for a call or guard that is dropped.
+    /// When a call finishes early, it shortens its lease with one more request. If the process then
+    /// exits, the lock expires about a second after `min_hold`. The same goes for a guard that you
+    /// [`release`](LockGuard::release). If the process exits during the work, or after dropping the
+    /// call or guard, the lock stays held for up to a whole `ttl`.
     ///
     /// A [shutdown](crate::LockManager::shutdown) neither waits for `min_hold` nor cuts it short.
     /// The lock stays in the store, and expires when the time is up. On etcd, ZooKeeper and
     /// Kubernetes, it can take longer to expire, as it does after a crash.
-    ///
-    /// If the program exits without calling `shutdown`, the lock stays held until its lease
-    /// expires, rather than until `min_hold` has passed. That can take a whole `ttl`, although
-    /// distlock normally shortens the lease of a permit whose call has finished.
     ///
     /// # Examples
     ///

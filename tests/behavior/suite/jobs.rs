@@ -21,6 +21,7 @@ tests![
     removing_a_running_job_lets_the_run_finish_and_leaves_no_status_behind,
     min_hold_keeps_the_lock_held_after_the_function_returns,
     shutdown_does_not_release_a_lock_before_min_hold_has_passed,
+    the_lock_of_a_dead_process_expires_soon_after_min_hold,
     the_permit_of_a_dead_process_expires_soon_after_min_hold(Shared)
 ];
 
@@ -401,6 +402,23 @@ async fn shutdown_does_not_release_a_lock_before_min_hold_has_passed(cx: &Contex
     // expire when `min_hold` ends.
     under(cx.other.lock("k").wait(LONG), yield_now()).await;
     assert!(begin.elapsed() >= 4 * SECOND);
+}
+
+async fn the_lock_of_a_dead_process_expires_soon_after_min_hold(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let begin = Instant::now();
+    under(locks.lock("k").min_hold(2 * SECOND), yield_now()).await;
+
+    // Simulate the death of the process. Skip this if the machine stalled until the end of
+    // `min_hold`, because the lease wasn't shortened in that case.
+    if begin.elapsed() < 2 * SECOND {
+        spy.inject(Fault::DropRequests);
+    }
+
+    // This wait is shorter than the lock's ttl, so it only succeeds if the lease was shortened.
+    under(cx.other.lock("k").wait(LONG), yield_now()).await;
+    assert!(begin.elapsed() >= 2 * SECOND);
+    spy.heal();
 }
 
 async fn the_permit_of_a_dead_process_expires_soon_after_min_hold(cx: &Context) {

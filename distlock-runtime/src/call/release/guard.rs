@@ -7,7 +7,7 @@
 //!   (see `hand_over`).
 //! - The call has a result, which is saved as part of the release. If it has an at-most-once mark
 //!   but no result, the final write to the mark is sent before anything else (see `result`).
-//! - The call has a permit, and only `min_hold` delays its release (see `shorten`).
+//! - Only `min_hold` delays the release (see `shorten`).
 //! - The call is nested, its lease is retained, or it has a result but has lost its lock. The
 //!   watchdog saves the result, and the outer call or `Drop` releases the locks.
 //!

@@ -1,4 +1,4 @@
-//! Tests how a permit's lease is shortened when a call finishes before its `min_hold` has passed.
+//! Tests how a lease is shortened when a call finishes before its `min_hold` has passed.
 
 use tokio::time::{sleep, timeout};
 
@@ -13,7 +13,11 @@ fn limited(locks: &LockManager) -> LockRequest {
 /// Asserts that another process acquires the permit at `end`. This proves that the permit was
 /// released, because its lease doesn't expire until later.
 async fn assert_released_at(store: &TestStore, end: Duration) {
-    let next = manager(store).await.lock("k").permits(1).wait(ms(60_000));
+    let next = manager(store)
+        .await
+        .lock("k")
+        .permits(1)
+        .wait(end + ms(60_000));
     next.run(work(ms(0))).await.unwrap();
     assert!((end..end + ms(100)).contains(&age()), "{:?}", age());
 }
@@ -53,20 +57,43 @@ fn releasing_a_permit_before_min_hold_has_passed_shortens_its_lease() {
 }
 
 #[test]
-fn leases_are_not_shortened_for_exclusive_locks_read_locks_or_cancelled_calls() {
-    for case in ["exclusive", "reader", "dropped"] {
+fn the_lease_of_an_exclusive_lock_or_a_reader_is_shortened_too() {
+    for mode in [Mode::Write, Mode::Read] {
         scenario(async |locks, store| {
-            let lock = locks.lock("k").min_hold(ms(5_000));
-            match case {
-                "exclusive" => lock.run(work(ms(100))).await.unwrap(),
-                "reader" => lock.mode(Mode::Read).run(work(ms(100))).await.unwrap(),
-                _ => assert!(timeout(ms(100), lock.permits(1).run(hang())).await.is_err()),
-            }
+            let lock = locks.lock("k").mode(mode).min_hold(ms(3_600_000));
+            lock.run(work(ms(100))).await.unwrap();
 
-            sleep(ms(900)).await;
-            assert_eq!(time_left(&store).await, Some(ms(29_000)), "{case}");
+            assert_eq!(time_left(&store).await, Some(ms(3_600_900)), "{mode:?}");
+            assert_released_at(&store, ms(3_600_000)).await;
         });
     }
+}
+
+#[test]
+fn a_local_waiter_does_not_take_over_a_shortened_lease() {
+    scenario(async |locks, store| {
+        let request = || locks.lock("k").wait(ms(60_000));
+        let first = request().min_hold(ms(5_000)).run(work(ms(100)));
+        let next = async {
+            sleep(ms(50)).await;
+            request().acquire().await.unwrap()
+        };
+        let (first, next) = tokio::join!(first, next);
+        first.unwrap();
+
+        assert_eq!(age(), ms(5_000));
+        assert!(time_left(&store).await >= Some(next.lease().remaining()));
+    });
+}
+
+#[test]
+fn the_lease_of_a_cancelled_call_is_not_shortened() {
+    scenario(async |locks, store| {
+        assert!(timeout(ms(100), limited(&locks).run(hang())).await.is_err());
+
+        sleep(ms(900)).await;
+        assert_eq!(time_left(&store).await, Some(ms(29_000)));
+    });
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! Shortens the lease of a permit whose call has finished before the end of its `min_hold`.
+//! Shortens the lease of a call that has finished before the end of its `min_hold`.
 //!
-//! The permit is still released at the end of `min_hold`, because an expiry wakes no waiters. The
-//! shorter lease matters only if this process dies first. Without it, a crash would stop a rate
-//! limit on all replicas for a whole `ttl`.
+//! The lock is still released at the end of `min_hold`, because an expiry wakes no waiters. The
+//! shorter lease matters only if this process exits first. Without it, the key would stay locked for
+//! a whole `ttl`, which is at least twice as long as `min_hold`.
 //!
-//! An exclusive lock is never shortened, because it may be handed over to a local waiter, which
-//! would rely on the old deadline.
+//! A shortened lease leaves the watchdog's schedule, so it is never handed over to a local waiter,
+//! which would rely on the old deadline.
 
 use std::time::Duration;
 
@@ -13,7 +13,6 @@ use super::LockGuard;
 use crate::Release;
 use crate::base::task;
 use crate::lease::{Lease, MinHold, shorten};
-use crate::store::LockMode;
 
 /// How long the shorter lease lasts beyond `min_hold`, so that the release normally comes first.
 const MARGIN: Duration = Duration::from_secs(1);
@@ -21,10 +20,6 @@ const MARGIN: Duration = Duration::from_secs(1);
 impl LockGuard {
     /// Seals the lease if only `min_hold` delays its release, and the lease would become shorter.
     pub(super) fn seal_for_shortening(&self) -> Option<MinHold> {
-        let LockMode::Permits(_) = self.lease.settings().mode else {
-            return None;
-        };
-
         // Nothing renews the lease afterwards, so it must already last beyond `min_hold`, in case
         // the request fails.
         let longest = self.lease.remaining().checked_sub(MARGIN)?;
