@@ -36,6 +36,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::request::BoxError;
 use super::saved::{self, SavedResponse};
+use crate::__private::lock_token;
 use crate::{IdempotentRequest, Lease, LockError};
 
 /// A message from the [`Recorder`] to the client's body.
@@ -77,7 +78,7 @@ where
     {
         // Include the lock token so that the key is unique to this run. Otherwise, a new run after
         // a `forget` would find the stream that this run saved.
-        let key = format!("{}:{}", lease.key(), lease.token());
+        let key = format!("{}:{}", lease.key(), lock_token(&lease));
 
         let (client, chunks) = mpsc::unbounded_channel();
         let stream = mem::replace(body, AxumBody::new(Relayed { chunks, rest: None }));

@@ -5,6 +5,8 @@ pub(crate) mod config;
 mod credentials;
 mod migrate;
 mod own_manager;
+pub(crate) mod tenants;
+pub(crate) mod forks;
 pub(crate) mod warnings;
 pub(crate) mod misuse;
 #[cfg(all(feature = "postgres", feature = "mysql"))]

@@ -28,6 +28,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
+use distlock::__private::lock_token;
 use distlock::{
     LockError, LockEvent, LockEventKind, LockManager, LostReason, Mode, distributed_lock,
 };
@@ -256,7 +257,7 @@ async fn a_listener_is_not_notified_of_intermediate_acquisitions_by_a_multi_key_
         .await
         .unwrap();
     for (_, event) in [next(&heard), next(&heard)] {
-        assert_eq!(event.token, guard.lease().token());
+        assert_eq!(event.token, lock_token(guard.lease()));
         assert!(
             matches!(event.kind, LockEventKind::Acquired { fencing_token, .. } if fencing_token == guard.lease().fencing_token())
         );

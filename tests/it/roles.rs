@@ -3,7 +3,7 @@
 
 use crate::http;
 use crate::locking::{blocking, process_exit};
-use crate::manager::misuse;
+use crate::manager::{forks, misuse, tenants};
 use crate::stores::file;
 #[cfg(feature = "postgres")]
 use crate::stores::postgres;
@@ -17,6 +17,10 @@ const ROLES: &[(&str, Role)] = &[
     #[cfg(feature = "redis")]
     ("clocks: hold", redis::clocks::hold_all_modes),
     ("file: work within limits", file::limits::work_within_limits),
+    ("forks: install", forks::install),
+    ("forks: inside a lock", forks::inside_a_lock),
+    #[cfg(feature = "fast-rng")]
+    ("forks: draw tokens", forks::draw_tokens),
     #[cfg(feature = "grpc")]
     ("hang-ups: serve", http::hang_ups::servers::serve),
     ("http: serve", http::service::serve),
@@ -27,7 +31,6 @@ const ROLES: &[(&str, Role)] = &[
     #[cfg(feature = "postgres")]
     ("http: serve with sqlx", http::sqlx::serve),
     ("misuse: await twice", misuse::await_twice),
-    ("misuse: fork", misuse::fork_and_install),
     ("misuse: install twice", misuse::install_twice),
     #[cfg(feature = "loggers")]
     ("observing: hang up", crate::observing::hang_up::serve),
@@ -69,6 +72,7 @@ const ROLES: &[(&str, Role)] = &[
         "warnings: install",
         crate::manager::warnings::install_in_memory,
     ),
+    ("tenants: bill", tenants::bill),
 ];
 
 /// Runs the function that `ROLES` lists under `name`.

@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use distlock::__private::lock_token;
 use distlock::{LockError, Schedule};
 
 use super::operating::{json_of, run};
@@ -31,7 +32,7 @@ async fn revoking_by_token_waits_for_that_holder_and_leaves_the_others_alone() {
     let locks = connect(&server).await;
     let stuck = locks.lock("k").permits(3).acquire().await.unwrap();
     let _healthy = locks.lock("k").permits(3).acquire().await.unwrap();
-    let token = stuck.lease().token().to_owned();
+    let token = lock_token(stuck.lease()).to_owned();
     assert!(shown_tokens(&server, "k").await.contains(&token));
 
     let line = format!("revoke k --wait --token {token}");
@@ -59,7 +60,7 @@ async fn an_unknown_or_empty_token_revokes_nothing() {
     let other = locks.lock("other").acquire().await.unwrap();
 
     for (token, expected, advice) in [
-        (other.lease().token(), 1, "run `distlock show`"),
+        (lock_token(other.lease()), 1, "run `distlock show`"),
         ("null", 1, "nothing was revoked"),
         ("", 2, "check that the variable is set"),
         (" ", 2, "check that the variable is set"),

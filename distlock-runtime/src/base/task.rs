@@ -206,11 +206,19 @@ impl IoThread {
     }
 }
 
-/// Returns a random UUID. In a simulation, it comes from the seeded generator.
+/// Returns a random UUID from the operating system's generator, whose state a fork doesn't copy. In a
+/// simulation, it comes from the seeded generator.
 pub(crate) fn uuid() -> Uuid {
     #[cfg(test)]
     if crate::sim::now().is_some() {
         return uuid::Builder::from_random_bytes(fastrand::u128(..).to_ne_bytes()).into_uuid();
     }
-    Uuid::new_v4()
+
+    let mut bytes = [0; 16];
+    #[expect(
+        clippy::expect_used,
+        reason = "a token that isn't random could give a lock two holders"
+    )]
+    getrandom::fill(&mut bytes).expect("the operating system provides no random numbers");
+    uuid::Builder::from_random_bytes(bytes).into_uuid()
 }

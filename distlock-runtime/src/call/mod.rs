@@ -45,11 +45,11 @@ pub(crate) use self::acquire::{acquire_guard, transfer};
 pub(crate) use self::engine::Engine;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::engine::RETRY_PAUSE;
-pub(crate) use self::nested::frames::HeldLocks;
 #[cfg(feature = "test-util")]
 pub(crate) use self::nested::frames::held;
 #[cfg(test)]
-pub(crate) use self::nested::frames::{innermost, leases};
+pub(crate) use self::nested::frames::innermost;
+pub(crate) use self::nested::frames::{HeldLocks, leases};
 #[cfg(feature = "idempotent")]
 pub use self::outcome::replay::track_replay;
 pub use self::outcome::{

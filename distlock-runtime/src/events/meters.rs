@@ -199,6 +199,7 @@ fn reason_label(reason: LostReason) -> &'static str {
         LostReason::HeldTooLong => "held_too_long",
         LostReason::Shutdown => "shutdown",
         LostReason::Revoked => "revoked",
+        LostReason::Forked => "forked",
         LostReason::Released => "released",
     }
 }

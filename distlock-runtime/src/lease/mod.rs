@@ -32,6 +32,7 @@
 //!   clock drift. The lease therefore expires in this process before the lock expires in the store.
 //! - Expiry doesn't depend on the watchdog, because every check compares the deadline with the
 //!   clock.
+//! - A lease is only valid in the process that acquired it, and not in a forked child.
 //! - Every phase change is a compare-and-swap, and none leads from `Ended` or `Lost` back to
 //!   `Until`. This means that a late renewal can't revive a lease, and that a loss is announced
 //!   exactly once.
@@ -77,6 +78,7 @@ pub(crate) use self::save::{TOMBSTONE, save};
 pub(crate) use self::timing::{RenewalState, deadline};
 pub(crate) use self::watchdog::{Parked, Watchdog};
 use crate::base::clock::Time;
+use crate::base::process::Process;
 use crate::base::sync::{Mutex, MutexGuard, when};
 use crate::events::Reporter;
 use crate::request::{Acquisition, Request};
@@ -129,6 +131,7 @@ struct Inner {
     /// the same time.
     number: u64,
     state: AtomicPhase,
+    process: Process,
     acquisition: Acquisition,
     /// When a renewal next has to check that the lease won't last beyond the deadline (horizon) of
     /// any at-most-once mark. The time is in nanoseconds.
@@ -192,7 +195,7 @@ impl Lease {
     /// in time.
     pub fn remaining(&self) -> Duration {
         match (
-            self.0.state.phase(),
+            self.phase(),
             self.0.outer.iter().map(Lease::remaining).min(),
         ) {
             (Phase::Until(_), Some(of_outer)) => of_outer,
@@ -248,11 +251,9 @@ impl Lease {
 
     /// Returns the lock token, a UUID that identifies the lock's holder in the store and the logs.
     ///
-    /// **The token doesn't identify a call.** When calls in the same process hand the lock over to
-    /// each other, they share one token. Don't use it as an idempotency key or a row ID, and don't
-    /// give it to a client. To pass a lock to a later request, use
-    /// [`LockGuard::suspend`](crate::LockGuard::suspend).
-    pub fn token(&self) -> &str {
+    /// It isn't public because it doesn't identify a call. Nested calls share one token, and so do
+    /// calls that hand the lock over to each other.
+    pub(crate) fn token(&self) -> &str {
         self.0.acquisition.token()
     }
 
@@ -306,6 +307,7 @@ impl Lease {
             fencing_token: Mutex::new(fencing_token),
             acquired,
             state: AtomicPhase::new(phase),
+            process: Process::current(),
             lost_at: OnceLock::new(),
             lost_key: AtomicUsize::new(0),
             lost: Notify::new(),
@@ -353,10 +355,19 @@ impl Lease {
         *self.0.fencing_token.lock()
     }
 
+    /// Returns the phase. In a forked child, nothing renews the lease, and the parent may release
+    /// it at any time, so it is lost.
+    fn phase(&self) -> Phase {
+        match self.0.state.phase() {
+            Phase::Until(_) if self.0.process.has_forked() => Phase::Lost(LostReason::Forked),
+            phase => phase,
+        }
+    }
+
     /// Checks that the lock is held, and marks the lease as lost if its deadline has passed. After
     /// a release, the error is [`LostReason::Released`].
     pub(crate) fn check(&self) -> Result<(), LostReason> {
-        match (self.0.state.phase(), &*self.0.outer) {
+        match (self.phase(), &*self.0.outer) {
             // A nested call that ended after a loss must pass that loss on to its detached work.
             (Phase::Ended, _) => self.check_outer().and(Err(LostReason::Released)),
             (Phase::Lost(reason), _) => Err(reason),
@@ -425,8 +436,10 @@ impl Lease {
     pub(crate) fn end(&self) -> Result<Duration, LostReason> {
         // A lease whose deadline has passed is lost, even if nobody has noticed that yet.
         let now = Time::now();
-        if let Phase::Until(deadline) = self.0.state.phase() {
-            self.check_at(deadline, now)?;
+        match self.phase() {
+            Phase::Until(deadline) => self.check_at(deadline, now)?,
+            Phase::Lost(reason) => return Err(reason),
+            Phase::Ended => {}
         }
 
         match self

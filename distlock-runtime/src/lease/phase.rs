@@ -26,7 +26,8 @@ const EXPIRED: u64 = 2;
 const HELD_TOO_LONG: u64 = 3;
 const SHUTDOWN: u64 = 4;
 const REVOKED: u64 = 5;
-const ENDED: u64 = 6;
+const FORKED: u64 = 6;
+const ENDED: u64 = 7;
 
 impl AtomicPhase {
     pub(super) fn new(phase: Phase) -> AtomicPhase {
@@ -62,6 +63,7 @@ impl Phase {
             Phase::Lost(LostReason::HeldTooLong) => HELD_TOO_LONG,
             Phase::Lost(LostReason::Shutdown) => SHUTDOWN,
             Phase::Lost(LostReason::Revoked) => REVOKED,
+            Phase::Lost(LostReason::Forked) => FORKED,
         }
     }
 
@@ -72,6 +74,7 @@ impl Phase {
             HELD_TOO_LONG => Phase::Lost(LostReason::HeldTooLong),
             SHUTDOWN => Phase::Lost(LostReason::Shutdown),
             REVOKED => Phase::Lost(LostReason::Revoked),
+            FORKED => Phase::Lost(LostReason::Forked),
             ENDED => Phase::Ended,
             deadline => Phase::Until(Time::from_nanos(deadline)),
         }

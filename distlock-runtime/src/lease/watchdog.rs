@@ -25,6 +25,7 @@ use super::unsaved::UnsavedResults;
 use super::{Lease, Phase, RenewalState, deadline, thread};
 use crate::admission::Admission;
 use crate::base::clock::{MAX_TIMER, Time};
+use crate::base::process::Process;
 use crate::base::sync::when;
 use crate::base::task;
 use crate::request::{Acquisition, CallResult, Fate, Request};
@@ -39,10 +40,8 @@ const MAX_PARKED_TIME: Duration = Duration::from_secs(1);
 /// all cleanups have finished.
 pub(crate) struct Watchdog {
     shared: Arc<Shared>,
-    /// Detects whether the process has forked since the thread was started, because the child has
-    /// no watchdog thread. This is `None` if the fork handler couldn't be registered, in which case
-    /// the thread isn't started.
-    forks: Option<forkguard::Guard>,
+    /// The process that started the thread. A forked child has no watchdog thread.
+    process: Process,
     /// The watchdog's runtime, or the error that prevented its thread from starting.
     runtime: io::Result<Handle>,
     pub(crate) unsaved: UnsavedResults,
@@ -54,11 +53,11 @@ impl Watchdog {
     /// before any lock is acquired.
     pub(crate) fn start(store: Arc<dyn Store>, admission: Arc<Admission>) -> Watchdog {
         let shared = Arc::new(Shared::new(store, admission));
-        let forks = forkguard::Guard::try_new().ok();
-        let runtime = match forks {
-            Some(_) => task::start(task::WATCHDOG, thread::work(shared.clone())),
-            // According to POSIX, this is the only reason why `pthread_atfork` can fail.
-            None => Err(io::ErrorKind::OutOfMemory.into()),
+        let process = Process::current();
+        let runtime = if process.detects_forks() {
+            task::start(task::WATCHDOG, thread::work(shared.clone()))
+        } else {
+            Err(io::ErrorKind::OutOfMemory.into())
         };
 
         if let Ok(runtime) = &runtime {
@@ -67,7 +66,7 @@ impl Watchdog {
 
         Watchdog {
             shared,
-            forks,
+            process,
             runtime,
             unsaved: UnsavedResults::default(),
             pending: Arc::default(),
@@ -79,14 +78,8 @@ impl Watchdog {
     }
 
     /// Fails in a forked child process, where nothing would renew the locks.
-    ///
-    /// This relies on a `pthread_atfork` handler, so it can't detect a child that was created by
-    /// `_Fork` or a raw system call.
     pub(crate) fn ensure_not_forked(&self) -> Result<(), LockError> {
-        // `detected_fork` returns `true` only once per fork. Call it on a clone of the guard, so
-        // that later checks detect the fork too.
-        let is_forked = |mut guard: forkguard::Guard| guard.detected_fork();
-        if !self.forks.clone().is_some_and(is_forked) {
+        if !self.process.has_forked() {
             return Ok(());
         }
 

@@ -1,12 +1,13 @@
 //! Finds the lock manager for an annotated function that doesn't name one.
 //!
 //! In order of preference, this is the lock manager in the task's scope, the installed lock
-//! manager, or the lock manager of the locked function that made the call.
+//! manager, or the lock manager of the locked function that made the call. A call that saves a
+//! result fails if the last two disagree, because neither is right for every program.
 
 use std::sync::{Arc, OnceLock};
 
-use crate::call::Engine;
-use crate::types::error::record_use_of_scope;
+use crate::call::{Engine, leases};
+use crate::types::error::{invalid, record_use_of_scope};
 use crate::{Lease, LockError, LockManager};
 
 /// An append-only list of installed lock managers. The first entry belongs to the original process,
@@ -79,26 +80,49 @@ pub(crate) fn sync_scope<T>(manager: Option<LockManager>, work: impl FnOnce() ->
     }
 }
 
-/// Returns the lock manager in scope, or else the installed one.
-pub(crate) fn manager() -> Option<LockManager> {
-    let scoped = SCOPED.try_with(Clone::clone).ok();
-    scoped.or_else(|| Some(latest()?.manager.clone()))
+/// Returns the lock manager in scope.
+pub(crate) fn scoped() -> Option<LockManager> {
+    SCOPED.try_with(Clone::clone).ok()
 }
 
 /// Returns the engine for an annotated function. `named` is the attribute's `manager` argument.
-pub(crate) fn engine_for(named: Option<LockManager>) -> Result<Arc<Engine>, LockError> {
+pub(crate) fn engine_for(
+    named: Option<LockManager>,
+    saves_result: bool,
+) -> Result<Arc<Engine>, LockError> {
     let engine = match named {
         Some(named) => named.engine,
-        None => match manager() {
+        None => match scoped() {
             // A test utility such as `TestStore::crash` put this lock manager in scope. That scope
             // wouldn't exist in production, so prefer the lock manager of the enclosing locked
             // function, as we would there.
             Some(scoped) if is_of_test_tool(&scoped) => of_caller().unwrap_or(scoped.engine),
-            Some(found) => found.engine,
-            None => of_caller().ok_or(LockError::NotInstalled)?,
+            Some(scoped) => scoped.engine,
+            None => installed_or_of_caller(saves_result)?,
         },
     };
     Ok(intercepted(engine))
+}
+
+/// Returns the engine for a function that has neither a `manager` argument nor a scope.
+fn installed_or_of_caller(saves_result: bool) -> Result<Arc<Engine>, LockError> {
+    let Some(installed) = latest() else {
+        return of_caller().ok_or(LockError::NotInstalled);
+    };
+
+    let engine = &installed.manager.engine;
+    let is_foreign = |lease: &Lease| lease.request().engine != engine.number;
+    if saves_result && leases().iter().any(is_foreign) {
+        return Err(invalid(
+            "manager",
+            "this function would save its result with the installed lock manager, but its caller \
+             holds a lock of another lock manager, so two tenants could share one result. Choose \
+             one with `manager = ..` on this function, or with `LockManager::scope` around the \
+             call. Results that were saved earlier are only found with the installed lock manager",
+        ));
+    }
+
+    Ok(engine.clone())
 }
 
 /// Returns the engine of the innermost locked function of this task.

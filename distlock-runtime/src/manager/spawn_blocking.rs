@@ -85,7 +85,7 @@ impl Lease {
 
         // Box `work`, so that each closure that wraps it doesn't copy it onto the stack.
         let work = Box::new(work);
-        let manager = scope::manager();
+        let manager = scope::scoped();
         let locked = move || {
             // The lock may have been lost while the closure waited for a thread.
             lease.ensure_held()?;

@@ -68,7 +68,7 @@ impl LockManager {
     ///
     /// Use this method to stop one of several readers or permit holders, or to leave the lock
     /// alone if another process has acquired it since you read the token from
-    /// [`status`](Self::status). Calls in one process can [share a token](crate::Lease::token).
+    /// [`status`](Self::status). Consecutive calls in one process can share a token.
     /// Returns an empty list if no holder has the token.
     ///
     /// # Errors
@@ -84,9 +84,12 @@ impl LockManager {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), distlock::LockError> {
     /// let locks = LockManager::in_memory();
-    /// let stuck = locks.lock("exports").permits(3).acquire().await?;
-    /// let _healthy = locks.lock("exports").permits(3).acquire().await?;
-    /// assert_eq!(locks.revoke_token("exports", stuck.lease().token()).await?.len(), 1);
+    /// let _one = locks.lock("exports").permits(3).acquire().await?;
+    /// let _other = locks.lock("exports").permits(3).acquire().await?;
+    ///
+    /// let stuck = locks.status("exports").await?.holders.remove(0);
+    /// let token = stuck.token.unwrap_or_default();
+    /// assert_eq!(locks.revoke_token("exports", &token).await?.len(), 1);
     /// # Ok(()) }
     /// ```
     pub async fn revoke_token(

@@ -213,7 +213,7 @@ impl Call {
     /// Finds the lock manager, and validates the keys and options. Any error is also logged.
     fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
         let prepare = || {
-            let engine = scope::engine_for(self.manager)?;
+            let engine = scope::engine_for(self.manager, result_type.is_some())?;
             let keys = self.keys?;
             engine.warn_of_escaping(&keys, self.site);
 
@@ -322,6 +322,11 @@ impl LeaseSource {
 pub fn fencing_token(lease: Lease) -> FencingToken {
     // The fallback is lower than any real token, so a fenced write that uses it is rejected.
     lease.fencing_token().unwrap_or(FencingToken::MIN)
+}
+
+/// Returns the lock token of a lease, for the HTTP layer and for distlock's own tests.
+pub fn lock_token(lease: &Lease) -> &str {
+    lease.token()
 }
 
 /// Creates the body's future.

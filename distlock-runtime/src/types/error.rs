@@ -261,6 +261,8 @@ pub enum LostReason {
     Released,
     /// The lock was [revoked](crate::LockManager::revoke).
     Revoked,
+    /// The process has forked, and this is the child. Only the parent still holds the lock.
+    Forked,
 }
 
 /// Additional details for the message of a [`LockError::Busy`].

@@ -1,5 +1,6 @@
 //! Tests that fencing tokens always increase, no matter how a lock changes hands.
 
+use distlock::__private::lock_token;
 use distlock::LockGuard;
 
 use super::*;
@@ -138,7 +139,7 @@ async fn a_call_that_waited_receives_a_fresh_token_and_lease(cx: &Context) {
         assert!(
             token(&guard) > last
                 && guard.lease().remaining() > LONG
-                && guard.lease().token().len() == 36
+                && lock_token(guard.lease()).len() == 36
         );
         guard.release().await.unwrap();
     }

@@ -1,5 +1,6 @@
 //! Tests that a function's result isn't lost once the function has finished.
 
+use distlock::__private::lock_token;
 use distlock::store::{Lock, Save};
 use harness::proxy::Way;
 
@@ -103,7 +104,7 @@ async fn delayed_save_does_not_overwrite_the_result_of_a_later_nested_call(cx: &
     let store = cx.locks.store();
     under(cx.locks.lock("k").ttl(TTL), async {
         let lease = Lease::current().unwrap();
-        let mut lock = Lock::new("k", lease.token(), TTL);
+        let mut lock = Lock::new("k", lock_token(&lease), TTL);
         (lock.owner, lock.timeout) = ("ours", LONG);
 
         pay(cx.locks.lock("k"), returns(1)).await.unwrap();

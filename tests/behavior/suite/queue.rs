@@ -1,6 +1,7 @@
 //! Tests the order in which waiters acquire a lock. *Local* waiters are those that use the same
 //! lock manager.
 
+use distlock::__private::lock_token;
 use distlock::LockGuard;
 use tokio::task::JoinHandle;
 
@@ -123,12 +124,12 @@ async fn a_lock_held_for_a_long_time_is_not_handed_directly_to_a_waiter_in_the_s
         hold(cx.locks.lock("k").wait(LONG)).await,
         waiter(cx.locks.lock("k")).await,
     );
-    let token = first.lease().token().to_owned();
+    let token = lock_token(first.lease()).to_owned();
     // A process passes a lock directly to its own waiters only within 250 ms of acquiring it. Wait
     // longer than that, so that the lock has to be released and other processes get a turn.
     sleep(Duration::from_millis(300)).await;
     drop(first);
-    assert_ne!(next.await.unwrap().lease().token(), token);
+    assert_ne!(lock_token(next.await.unwrap().lease()), token);
 }
 
 async fn local_waiters_in_different_modes_are_served_in_arrival_order(cx: &Context) {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use distlock::__private::lock_token;
 use distlock::store::{
     Acquired, Answer, Boxed, Holder, Lock, LockStatus, Released, Renewed, Store, StoreError,
     Unsupported,
@@ -88,7 +89,7 @@ async fn revoking_by_token_affects_only_the_matching_holder(cx: &Context) {
     let mut guards = join_all((0..count).map(|_| hold(request()))).await;
     let stuck = guards.remove(count / 2);
 
-    let token = stuck.lease().token();
+    let token = lock_token(stuck.lease());
     let revoked = cx.other.revoke_token("k", token).await.unwrap();
     assert!(
         matches!(&revoked[..], [holder] if holder.token.as_deref() == Some(token)),
@@ -107,7 +108,7 @@ async fn revoking_by_token_affects_only_the_matching_holder(cx: &Context) {
 async fn an_unknown_token_revokes_nothing(cx: &Context) {
     let guard = hold(cx.locks.lock("k")).await;
     let unknown = uuid::Uuid::new_v4().to_string();
-    for token in [&unknown, &guard.lease().token()[..8], "junk"] {
+    for token in [&unknown, &lock_token(guard.lease())[..8], "junk"] {
         assert_eq!(cx.other.revoke_token("k", token).await.unwrap(), []);
     }
     for empty in ["", " "] {
@@ -151,7 +152,7 @@ async fn a_lock_that_changes_hands_during_a_revocation_is_not_reported_as_free(c
 
     spy.heal();
     let revoked = revoking.await.unwrap();
-    let token = Some(next.lease().token());
+    let token = Some(lock_token(next.lease()));
     assert!(
         matches!(&revoked[..], [holder] if holder.token.as_deref() == token),
         "{revoked:?}"
@@ -283,11 +284,14 @@ async fn a_revoked_lock_stays_revoked_when_it_is_handed_to_a_waiter_in_the_same_
     until("a hand-over", async || {
         let request = || cx.locks.lock("k").ttl(SHORT_TTL);
         let first = hold(request().wait(LONG)).await;
-        let (token, second) = (first.lease().token().to_owned(), waiter(request()).await);
+        let (token, second) = (
+            lock_token(first.lease()).to_owned(),
+            waiter(request()).await,
+        );
         cx.other.revoke("k").await.unwrap();
         drop(first);
         let second = second.await.unwrap();
-        let is_handed_over = second.lease().token() == token;
+        let is_handed_over = lock_token(second.lease()) == token;
         if is_handed_over {
             let other = waiter(cx.other.lock("k")).await;
             assert_eq!(second.lease().lost().await, LostReason::Revoked);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
+use distlock::__private::lock_token;
 use distlock::{LockMode, Severity};
 
 use super::*;
@@ -60,7 +61,10 @@ async fn status_reports_holders_and_waiters(cx: &Context) {
             .collect();
         assert_eq!(
             tokens,
-            guards.iter().map(|guard| guard.lease().token()).collect(),
+            guards
+                .iter()
+                .map(|guard| lock_token(guard.lease()))
+                .collect(),
             "{status:?}"
         );
         for holder in &status.holders {

@@ -1,6 +1,7 @@
 //! Tests suspending a lock and resuming it in another process with a ticket. The tests in
 //! `sim/scenarios` check the exact timing.
 
+use distlock::__private::lock_token;
 use distlock::{LockGuard, Ticket};
 
 use super::*;
@@ -98,7 +99,7 @@ async fn only_one_of_many_concurrent_attempts_to_resume_a_lock_succeeds(cx: &Con
 
 async fn unknown_and_malformed_tickets_are_rejected_immediately(cx: &Context) {
     let guard = hold(cx.locks.lock("k")).await;
-    let old_token = guard.lease().token().to_owned();
+    let old_token = lock_token(guard.lease()).to_owned();
     let ticket = suspend_guard(guard).await;
     let for_another_key = suspend(cx.locks.lock("j")).await;
 
@@ -357,12 +358,12 @@ async fn acquire_from_the_queue(cx: &Context, key: &str) -> LockGuard {
 async fn acquire_by_hand_over(cx: &Context, key: &str) -> LockGuard {
     loop {
         let first = hold(cx.locks.lock(key).wait(LONG)).await;
-        let token = first.lease().token().to_owned();
+        let token = lock_token(first.lease()).to_owned();
         let second = waiter(cx.locks.lock(key)).await;
         first.release().await.unwrap();
 
         let second = second.await.unwrap();
-        if second.lease().token() == token {
+        if lock_token(second.lease()) == token {
             return second;
         }
         second.release().await.unwrap();

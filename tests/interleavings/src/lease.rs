@@ -33,6 +33,7 @@ pub(crate) enum LostReason {
     HeldTooLong,
     Shutdown,
     Revoked,
+    Forked,
     Released,
 }
 

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use distlock::__private::lock_token;
 use distlock::JobOutcome::{Failed, Succeeded};
 use distlock::test_util::{TestStore, follow_tokio_clock, held_keys};
 use distlock::{JobRun, Lease, LockError, LockManager, OnLost, Schedule};
@@ -59,7 +60,10 @@ async fn a_job_function_runs_under_the_jobs_lease_and_can_reenter_the_lock() {
         .lock("job")
         .schedule(every_second(), |run| async move {
             tokio::task::yield_now().await;
-            assert_eq!(Lease::current().unwrap().token(), run.lease.token());
+            assert_eq!(
+                lock_token(&Lease::current().unwrap()),
+                lock_token(&run.lease)
+            );
             assert_eq!(held_keys(), [outer_key(&run), "job".to_owned()]);
             locks.lock("job").run(ready(Ok::<_, LockError>(()))).await
         });

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_recursion::async_recursion;
 use async_trait::async_trait;
+use distlock::__private::lock_token;
 use distlock::store::{
     Acquired, Answer, Boxed, Capabilities, Lock, LockStatus, Pages, Released, Renewed, Store,
     StoreError,
@@ -69,7 +70,7 @@ impl Probe {
         lease.ensure_held()?;
         assert_eq!(
             self.token(lease.key()).await.as_deref(),
-            Some(lease.token()),
+            Some(lock_token(&lease)),
             "{lease:?}"
         );
         Ok(lease.key().to_owned())

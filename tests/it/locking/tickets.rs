@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distlock::__private::lock_token;
 use distlock::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported,
 };
@@ -132,7 +133,7 @@ async fn suspend_and_resume_fail_on_a_custom_store_that_does_not_implement_trans
     assert_rejected(&outcome.unwrap_err(), "resume", "`Store::transfer`");
 
     let guard = locks.lock("k").acquire().await.unwrap();
-    let revoked = locks.revoke_token("k", guard.lease().token()).await;
+    let revoked = locks.revoke_token("k", lock_token(guard.lease())).await;
     assert!(revoked.unwrap_err().to_string().contains("revoke_token"));
 }
 

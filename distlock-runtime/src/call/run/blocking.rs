@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 
 use super::Function;
-use super::lifecycle::{Body, Ended, Prepared, release, with_steps};
+use super::lifecycle::{Body, Ended, Prepared, release, report_loss, with_steps};
 use crate::base::erased::boxed;
 use crate::base::task::{IoThread, park_on};
 use crate::call::acquire::acquire;
@@ -28,7 +28,7 @@ use crate::call::outcome::Fallback;
 use crate::call::release::guard::LockGuard;
 use crate::request::Acquisition;
 use crate::types::error::invalid;
-use crate::{Lease, LockError};
+use crate::{Lease, LockError, LostReason};
 
 /// Runs `body` under a lock on the current thread.
 ///
@@ -77,10 +77,14 @@ async fn acquire_with_io(
 }
 
 /// Releases the lock. If the I/O thread is unavailable, this drops the guard so that the watchdog
-/// releases the lock instead.
+/// releases the lock instead, and only reports a loss that is already known.
 async fn release_with_io(guard: LockGuard) -> Result<(), LockError> {
-    let engine = guard.engine().clone();
-    engine.with_io(release(guard)).await.unwrap_or(Ok(()))
+    let (engine, lease) = (guard.engine().clone(), guard.lease().clone());
+    match (engine.with_io(release(guard)).await, lease.check()) {
+        (Ok(released), _) => released,
+        (Err(_), Ok(()) | Err(LostReason::Released)) => Ok(()),
+        (Err(_), Err(reason)) => report_loss(&lease, reason),
+    }
 }
 
 impl Engine {
@@ -182,7 +186,7 @@ impl BlockingGuard {
     /// Returns the same errors as `LockGuard::suspend`.
     #[cfg(feature = "idempotent")]
     pub fn suspend(mut self, duration: std::time::Duration) -> Result<crate::Ticket, LockError> {
-        let released = || self.lease.lost_error(crate::LostReason::Released);
+        let released = || self.lease.lost_error(LostReason::Released);
         let guard = self.guard.take().ok_or_else(released)?;
         guard.engine().clone().block_on(guard.suspend(duration))?
     }

@@ -37,7 +37,7 @@ use crate::lease::Lease;
 use crate::request::Acquisition;
 use crate::store::LockMode;
 use crate::types::options::Origin;
-use crate::{LockError, OnLost, events};
+use crate::{LockError, LostReason, OnLost, events};
 
 thread_local! {
     /// Whether this thread is dropping a body that lost its lock or panicked. The calls inside that
@@ -164,15 +164,18 @@ pub(in crate::call) async fn release(mut guard: LockGuard) -> Result<(), LockErr
     }
 
     let how = guard.lease().settings().release;
-    let released = guard.release_as(how).await;
-
-    let lease = guard.lease();
-    match released {
-        Err(NotReleased::Lost(reason)) if lease.settings().on_lost == OnLost::Cancel => {
-            Err(lease.lost_error(reason))
-        }
+    match guard.release_as(how).await {
+        Err(NotReleased::Lost(reason)) => report_loss(guard.lease(), reason),
         _ => Ok(()),
     }
+}
+
+/// Returns the outcome of a call whose function has finished, although its lock was lost.
+pub(super) fn report_loss(lease: &Lease, reason: LostReason) -> Result<(), LockError> {
+    if lease.settings().on_lost == OnLost::Cancel {
+        return Err(lease.lost_error(reason));
+    }
+    Ok(())
 }
 
 pin_project! {

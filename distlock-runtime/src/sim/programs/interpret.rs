@@ -166,7 +166,7 @@ async fn on_thread(work: impl FnOnce() + Send + 'static) -> Result<(), LockError
     }
 
     let (sender, finished) = tokio::sync::oneshot::channel::<()>();
-    let locks = scope::manager();
+    let locks = scope::scoped();
     task::spawn_blocking(Box::new(move || {
         let _sender = sender;
         scope::sync_scope(locks, work);

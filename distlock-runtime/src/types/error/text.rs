@@ -163,6 +163,7 @@ impl fmt::Display for LostReason {
             LostReason::HeldTooLong => "it was held for the longest time that `max_hold` allows",
             LostReason::Shutdown => "the lock manager was shut down",
             LostReason::Revoked => "it was revoked",
+            LostReason::Forked => "the process has forked, and only the parent holds the lock",
             LostReason::Released => "its holder has released it",
         })
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use distlock::__private::lock_token;
 use distlock::store::LockMode::{self, Exclusive, Permits, Read};
 use distlock::store::{Acquired, Lock, Renewed, Store, StoreError};
 use distlock::{LockError, LockManager, Mode};
@@ -167,7 +168,7 @@ async fn a_batched_release_does_not_free_a_shared_lock_that_a_transaction_still_
     let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
     let read = |key| locks.lock(key).mode(Mode::Read).ttl(10 * LONG).acquire();
     let readers = try_join_all(["first", "k", "k"].map(read)).await.unwrap();
-    let pair = format!(r#"[["k", "{}"]]"#, readers[2].lease().token());
+    let pair = format!(r#"[["k", "{}"]]"#, lock_token(readers[2].lease()));
     operator
         .batch_execute(&format!("BEGIN; SELECT distlock_hold('{pair}')"))
         .await

@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use distlock::__private::lock_token;
 use distlock::store::{Lock, Renewed, Save, Store};
 use distlock::{LockError, LockManager, postgres};
 use harness::eventually::{eventually, soon};
@@ -283,6 +284,6 @@ async fn a_lock_that_is_resumed_during_a_revocation_is_revoked() {
     let (revoked, guard) = soon("the revocation", both).await;
 
     let tokens: Vec<_> = revoked.iter().map(|it| it.token.as_deref()).collect();
-    assert_eq!(tokens, [Some(guard.lease().token())]);
+    assert_eq!(tokens, [Some(lock_token(guard.lease()))]);
     assert!(locks.status("k").await.unwrap().holders[0].is_revoked);
 }

@@ -3,6 +3,7 @@
 mod failover;
 mod slots;
 
+use distlock::__private::lock_token;
 use futures_util::StreamExt;
 
 use super::*;
@@ -97,7 +98,7 @@ async fn notifications_reach_waiters_across_nodes() {
             message
                 .get_payload::<String>()
                 .unwrap()
-                .starts_with(&format!("{}--", next.lease().token()))
+                .starts_with(&format!("{}--", lock_token(next.lease())))
         );
         next.release().await.unwrap();
     }

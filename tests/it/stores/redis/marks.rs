@@ -1,6 +1,7 @@
 //! Tests how at-most-once calls behave under faults that are specific to Redis. Such a call writes
 //! an in-progress marker, called a mark here, before it starts its function.
 
+use distlock::__private::lock_token;
 use distlock::store::Lock;
 use distlock::{AtMostOnceRequest, LockError};
 
@@ -286,7 +287,7 @@ async fn batched_calls_create_and_delete_in_progress_markers() {
                 .unwrap()
                 .unwrap();
             assert!(
-                mark.contains(distlock::Lease::current().unwrap().token()),
+                mark.contains(lock_token(&distlock::Lease::current().unwrap())),
                 "{mark}"
             );
             Ok(order)

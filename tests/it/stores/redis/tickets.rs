@@ -1,5 +1,6 @@
 //! Tests how suspended locks are stored, handed over to waiters, and replicated.
 
+use distlock::__private::lock_token;
 use distlock::Ticket;
 
 use super::*;
@@ -131,7 +132,7 @@ async fn after_a_failover_an_unused_ticket_still_works_and_a_used_ticket_is_stil
 
     let guard = hold(manager.lock("open").resume(open)).await;
     let value = successor.get(&redis_key("open")).await.unwrap();
-    assert!(value.starts_with(guard.lease().token()), "{value}");
+    assert!(value.starts_with(lock_token(guard.lease())), "{value}");
 
     let again = manager.lock("used").resume(used).retry(100).acquire().await;
     assert!(

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use distlock::__private::lock_token;
 use distlock::{FencingToken, Lease, LockError, LockManager};
 use harness::holders::{Holder, Kind, Log, is_interrupted};
 use redis::Script;
@@ -110,8 +111,10 @@ impl Worker {
             let until = now + remaining;
             // The lease was just renewed or acquired.
             if until > deadline + ONE_POLL {
-                self.journal
-                    .note(&self.name, &format!("believes {} {until}", lease.token()));
+                self.journal.note(
+                    &self.name,
+                    &format!("believes {} {until}", lock_token(lease)),
+                );
             }
             return until.max(deadline);
         }

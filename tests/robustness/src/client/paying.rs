@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use distlock::__private::lock_token;
 use distlock::{Lease, LockError, distributed_lock};
 use harness::holders::Kind;
 
@@ -52,7 +53,7 @@ async fn charge(
     worker
         .work(Kind::Exclusive, &[&format!("order:{order}")], lease, work)
         .await?;
-    Ok(lease.token().to_owned())
+    Ok(lock_token(lease).to_owned())
 }
 
 /// Logs the receipt from a payment call to the journal.

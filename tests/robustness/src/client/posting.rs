@@ -5,6 +5,7 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
+use distlock::__private::lock_token;
 use distlock::http::IdempotencyLayer;
 use distlock::{Lease, LockError};
 use harness::holders::Kind;
@@ -81,7 +82,7 @@ async fn handle(
             },
         )
         .await?;
-    Ok(Response::new(lease.token().to_owned().into()))
+    Ok(Response::new(lock_token(lease).to_owned().into()))
 }
 
 /// Returns the lock key that the idempotency layer uses for an order, as specified in `FORMATS.md`.

@@ -2,8 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use uuid::Uuid;
-
 use super::name::{BARE_HELPERS, Name};
 use crate::FencingToken;
 use crate::base::text::OneLine;
@@ -28,7 +26,7 @@ impl Identity {
         Identity {
             prefix,
             layout,
-            name: Uuid::new_v4().simple().to_string(),
+            name: crate::base::task::uuid().simple().to_string(),
             highest_fence: AtomicU64::new(0),
         }
     }
