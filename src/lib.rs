@@ -128,7 +128,7 @@
 //! | Call | Returns | Use it for |
 //! |---|---|---|
 //! | [`LockManager::lock`] | [`LockRequest`] | a plain lock. Set options such as `ttl` and `wait` here |
-//! | then [`idempotent`](LockRequest::idempotent) | [`IdempotentRequest`] | saving the result for retries |
+//! | then [`idempotent`](LockRequest::idempotent) and [`name`](IdempotentRequest::name) | [`IdempotentRequest`] | saving the result for retries |
 //! | then [`at_most_once`](IdempotentRequest::at_most_once) | [`AtMostOnceRequest`] | work that must not be repeated after a crash |
 //! | last, [`on_drop`](LockRequest::on_drop) on any of the three | [`DetachableRequest`] | work that finishes even if the caller is cancelled |
 //!
