@@ -289,7 +289,8 @@ fn patroni(run: &Run) {
     }
 }
 
-/// Runs the manual's procedures for planned failovers, and prints their measurements.
+/// Runs the manual's procedures for planned failovers, as well as abrupt failovers of Redis, and
+/// prints their measurements.
 fn failovers(run: &Run) {
     if !needs::provide(run, &[STORES, &["failovers"]].concat()) {
         return;
