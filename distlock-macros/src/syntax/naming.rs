@@ -42,6 +42,7 @@ const HANDLES: &[&str] = &[
     "database",
     "db",
     "gateway",
+    "handler",
     "http",
     "locks",
     "mailer",

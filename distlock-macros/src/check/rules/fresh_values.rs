@@ -74,10 +74,7 @@ pub(super) fn in_keys(Subject { spec, .. }: Subject<'_>) -> Vec<Violation> {
         fresh_call(value.to_token_stream(), is_rounded)
     });
 
-    // A placeholder's tokens are treated as generated code, which would add a note to the error.
-    places
-        .map(|place| Violation::at(Span::call_site().located_at(place), MESSAGE))
-        .collect()
+    places.map(|place| Violation::at(place, MESSAGE)).collect()
 }
 
 /// Guesses whether the tokens round a time, by calling a function, formatting it or dividing it.

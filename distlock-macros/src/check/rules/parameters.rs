@@ -40,8 +40,20 @@ const CONTAINERS: &[&str] = &[
     "Arc", "AsRef", "BTreeSet", "Box", "Cow", "HashSet", "Into", "Option", "Rc", "Vec", "VecDeque",
 ];
 
-/// Flags that don't change what work is done.
-const DIAGNOSTICS: &[&str] = &["debug", "is_retry", "quiet", "verbose"];
+/// Parameters that don't change what work is done.
+const INCIDENTAL: &[&str] = &[
+    "api_key",
+    "api_url",
+    "base_url",
+    "database_url",
+    "debug",
+    "is_retry",
+    "quiet",
+    "timeout_ms",
+    "timeout_secs",
+    "user_agent",
+    "verbose",
+];
 
 /// Finds each parameter that is in neither the key nor the fingerprint, and each request of which
 /// the key has only a part.
@@ -128,7 +140,7 @@ fn ignored_field(subject: Subject<'_>, parameter: &Binding) -> Option<String> {
 /// Guesses whether a parameter describes the work, and isn't a means of doing it, such as a pool.
 fn describes_work(parameter: &Binding, kind: Kind) -> bool {
     let name = parameter.name.to_string();
-    let is_incidental = naming::is_of_one_try(&name) || DIAGNOSTICS.contains(&name.as_str());
+    let is_incidental = naming::is_of_one_try(&name) || INCIDENTAL.contains(&name.as_str());
     if is_incidental || is_extractor(&parameter.declared, FROM_SERVER) {
         return false;
     }
@@ -185,7 +197,9 @@ fn is_request_type(name: &str) -> bool {
         return false;
     };
 
-    let is_named = REQUESTS.contains(&last.as_str()) || CHANGES.contains(&first.as_str());
+    // A longer name, such as `CreateOrderUseCase`, may be that of a service.
+    let is_change = words.len() == 2 && CHANGES.contains(&first.as_str());
+    let is_named = is_change || REQUESTS.contains(&last.as_str());
     is_named && !has_word(name, OTHER_REQUESTS) && !naming::is_handle(name)
 }
 
