@@ -277,3 +277,19 @@ fn the_editor_expansion_includes_the_arguments_as_code() {
         insta::assert_snapshot!("for_the_editor", expansion);
     });
 }
+
+#[test]
+fn the_editor_offers_rules_in_allow_instead_of_treating_them_as_variables() {
+    let item = quote!(
+        async fn pay() {}
+    );
+    let attribute = editor::Attribute::Lock(Kind::Once);
+    let expanded = editor::expand(attribute, quote!(allow(key_is_unordered, job)), &item, None);
+
+    let code = expanded.to_string().replace(' ', "");
+    assert!(
+        code.contains("Names{key_is_unordered:(),job:(),.."),
+        "{code}"
+    );
+    assert!(code.contains("job_is_replayed:()"), "{code}");
+}
