@@ -202,10 +202,10 @@ fn errors_point_at_the_same_tokens_as_in_the_plain_function() {
 /// extra arguments here, because some of the functions take references or have parameters that
 /// can't be serialized.
 fn with_once(shape: &Shape) -> String {
-    let skip = shape.skip;
+    let arguments = r#"idempotent = "24h", on_drop = cancel, fingerprint = text"#;
     shape.code.replace(
         "#[distributed_lock(",
-        &format!("#[distlock::once(on_drop = cancel, fingerprint = text, {skip}"),
+        &format!("#[distlock::once({arguments}, {}", shape.skip),
     )
 }
 

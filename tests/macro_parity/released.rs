@@ -71,7 +71,10 @@ fn each_edit_is_needed() {
 
 #[test]
 fn an_item_with_an_edit_excuses_no_error() {
-    let errors = LENIENT.library("#[distlock::once(key = id)] async fn pay(id: u8) -> Result<(), distlock::LockError> { Ok(()) }");
+    let errors = LENIENT.library(
+        "#[distlock::once(key = id)]
+        async fn pay(id: u8) -> Result<(), distlock::LockError> { Ok(()) }",
+    );
     assert!(unannounced_errors(&errors, &announcing("`once`")).is_empty());
 
     let announced = without_edits(announcing("`once`"));
