@@ -38,7 +38,8 @@ impl LockRequest {
     ///
     /// If the request has several keys, the result is saved under the first key that you passed.
     /// That key is rejected if it still has a placeholder, as in `"order:<id>"`, because every order
-    /// would share one result. Use `distlock::key!` to fill in a template.
+    /// would share one result. Use `distlock::key!` to fill in a template. A key from that macro is
+    /// always accepted.
     ///
     /// # Examples
     ///
@@ -59,9 +60,12 @@ impl LockRequest {
     /// ```
     #[doc(alias("dedup", "deduplicate", "webhook"))]
     pub fn idempotent(self, keep: Duration) -> IdempotentRequest<Unnamed> {
-        let is_filled = self.keys.first().map_or(Ok(()), |key| reject_unfilled(key));
+        let checked = match self.keys.first() {
+            Some(key) if !self.is_filled_in => reject_unfilled(key),
+            _ => Ok(()),
+        };
         IdempotentRequest {
-            identity: is_filled.map(|()| Identity::default()),
+            identity: checked.map(|()| Identity::default()),
             ..self.saving(keep)
         }
     }

@@ -97,6 +97,8 @@ impl LockRequest {
         let request = || LockRequest {
             engine: engine.clone(),
             keys: self.keys.clone(),
+            #[cfg(feature = "idempotent")]
+            is_filled_in: self.is_filled_in,
             options,
             resume: self.resume.clone(),
         };

@@ -24,6 +24,9 @@ impl LockManager {
         LockRequest {
             engine: scope::intercepted(self.engine.clone()),
             keys: keys.into_iter().map(Into::into).collect(),
+            // `TypeId` isn't available, because `K` may borrow.
+            #[cfg(feature = "idempotent")]
+            is_filled_in: std::any::type_name::<K>() == std::any::type_name::<crate::Key>(),
             options: Options::new(),
             resume: None,
         }

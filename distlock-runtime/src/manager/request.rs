@@ -37,6 +37,9 @@ use crate::{Backoff, LockError};
 pub struct LockRequest {
     pub(crate) engine: Arc<Engine>,
     pub(crate) keys: Vec<String>,
+    /// Whether the keys came from `key!`, so that brackets in them can't be a forgotten placeholder.
+    #[cfg(feature = "idempotent")]
+    pub(crate) is_filled_in: bool,
     pub(crate) options: Options,
     pub(crate) resume: Option<Resume>,
 }

@@ -18,8 +18,8 @@ pub(crate) fn reject_unfilled(key: &str) -> Result<(), LockError> {
 
     let reason = format!(
         "`{placeholder}` wasn't replaced with a value, so every call would return the first call's \
-         result; build the key with `distlock::key!`, which fills in a template. If the brackets \
-         do belong to the key, percent-encode them, after which earlier results aren't found"
+         result; fill it in, for example with `distlock::key!`. If the brackets do belong to the \
+         key, write each of them twice in that macro, which keeps the same key"
     );
     Err(invalid(key.to_owned(), reason))
 }

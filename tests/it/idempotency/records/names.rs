@@ -92,6 +92,15 @@ async fn a_request_that_saves_a_result_rejects_a_template_that_was_not_filled_in
 }
 
 #[tokio::test]
+async fn the_key_macro_can_build_a_key_that_looks_like_a_template() {
+    let key = distlock::key!("tag:<<b>>:{{id}}").unwrap();
+    assert_eq!(key.as_str(), "tag:<b>:{id}");
+
+    let request = LockManager::in_memory().lock(key).idempotent(LONG);
+    request.name("render").check().unwrap();
+}
+
+#[tokio::test]
 async fn calls_with_the_same_name_option_share_a_result_regardless_of_their_function() {
     let locks = LockManager::in_memory();
     let calls = async {
