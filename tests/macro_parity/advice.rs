@@ -97,7 +97,7 @@ fn combining_retry_with_wait_is_rejected() {
 #[test]
 fn building_a_once_key_from_a_hash_set_is_rejected() {
     let list = r#"#[once(keys = &ids, idempotent = "1h")]"#;
-    assert_rejects(list, "ids: HashSet<u8>", "`BTreeSet`");
+    assert_rejects(list, "ids: HashSet<u8>", "one key that identifies");
     assert_eq!(said(list, "ids: BTreeSet<u8>"), "");
 
     let whole = r#"#[once(key = "batch:{ids:?}", idempotent = "1h")]"#;

@@ -1,7 +1,7 @@
-//! Finds the keys that depend on the order of a hash set or a hash map.
+//! Finds the keys that depend on the order of a collection.
 //!
 //! A result is saved under the call's first key, so a retry with another order wouldn't find it. A
-//! `Vec` or a slice is accepted, because a retry of the same request lists it in the same order.
+//! `Vec` is no safer than a hash set, because the caller may have collected it from one.
 
 use quote::ToTokens;
 use syn::spanned::Spanned;
@@ -27,16 +27,20 @@ const ORDER_INDEPENDENT: &[&str] = &[
     ".sum",
 ];
 
+/// The beginnings of expressions that spell out their first element.
+const FIXED_STARTS: &[&str] = &["[", "vec![", "once(", "iter::once("];
+
 /// Code fragments that iterate over a map.
 const OVER_A_MAP: &[&str] = &[".keys()", ".values()", ".into_keys()", ".into_values()"];
 
 /// Other code fragments that read all of a map.
 const WHOLE_MAP: &[&str] = &["iter()", ":?", "hash", "digest", "json"];
 
-const UNORDERED_LIST: &str = "the result is saved under the first of these keys, but the order of \
-    a hash set or a hash map differs between calls, so a retry could repeat the work. Sort the \
-    keys, or use a `BTreeSet` or a `BTreeMap`. If the function is already deployed, a retry of an \
-    earlier call can still repeat its work after that change. If the first key is the same in \
+const UNORDERED_LIST: &str = "the result is saved under the first of these keys, so a retry that \
+    lists them in another order would repeat the work. Give this attribute one key that identifies \
+    the work, such as `key = \"batch:<id>\"`, and lock the list with \
+    `#[distributed_lock(keys = .., wait = \"30s\")]` below it. If the function is already deployed, \
+    a retry of an earlier call repeats its work after that change. If the first key is the same in \
     every retry";
 
 const UNORDERED_KEY: &str = "the key uses this collection, whose order differs between calls, so a \
@@ -44,25 +48,30 @@ const UNORDERED_KEY: &str = "the key uses this collection, whose order differs b
     function is already deployed, a retry of an earlier call can still repeat its work after that \
     change. If the key doesn't depend on the order";
 
-/// Finds a `keys = expression` that iterates over a hash set or a hash map.
+/// Finds a `keys = expression`, unless it spells out its first key or sorts its keys.
 pub(super) fn unordered_list(Subject { function, spec, .. }: Subject<'_>) -> Vec<Violation> {
     let Keys::Expression(list) = &spec.keys else {
         return Vec::new();
     };
 
+    let code = code(list);
+    let start = code.trim_start_matches('&').trim_start_matches("std::");
+    let has_fixed_start = FIXED_STARTS.iter().any(|it| start.starts_with(it));
+
+    // If each parameter is a single value or a sorted collection, equal calls have equal lists.
+    let is_ordered = |parameter: &Binding| {
+        let ty = parameter.ty.as_ref();
+        ty.is_some_and(types::is_plain_value)
+            || contains_type(parameter, "BTreeSet")
+            || contains_type(parameter, "BTreeMap")
+    };
     let mut parameters = function.parameters();
     parameters.retain(|parameter| may_iterate(list, parameter));
-    let has_type = |suffix| parameters.iter().any(|it| contains_type(it, suffix));
+    let has_ordered_source = !parameters.is_empty()
+        && parameters.iter().all(is_ordered)
+        && !spec.keys.mentions().contains("self");
 
-    // The signature doesn't show the type of a field, but most maps are hash maps.
-    let code = code(list);
-    let is_over_map = has_any(&code, OVER_A_MAP) && !has_type("BTreeMap") && !has_type("IndexMap");
-    let is_unordered = has_type("HashSet")
-        || has_type("HashMap")
-        || has_any(&code, &["HashSet", "HashMap"])
-        || is_over_map;
-
-    if !is_unordered || has_any(&code, &["sort", "BTree"]) {
+    if has_fixed_start || has_ordered_source || has_any(&code, &["sort", "BTree"]) {
         return Vec::new();
     }
     vec![Violation::at(list.span(), UNORDERED_LIST)]

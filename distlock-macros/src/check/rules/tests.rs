@@ -73,7 +73,8 @@ const ORDINARY: &[&str] = &[
     r#"#[lock(key = "mail:<id>", min_hold = "1h")] fn remind(id: u64, tx: &mut Transaction<'_>) {}"#,
     // Keys
     "#[once(keys = sorted_vec, I)] fn reserve(sorted_vec: Vec<String>) {}",
-    "#[once(keys = stock_keys(skus)?, I)] fn reserve(skus: &[String]) {}",
+    "#[once(keys = once(order).chain(skus), I)] fn reserve(order: &str, skus: Vec<&str>) {}",
+    "#[once(keys = account_keys(from, to), I)] fn transfer(from: u64, to: u64) {}",
     "#[once(keys = &ids, I)] fn reserve(ids: BTreeSet<u64>) {}",
     "#[once(keys = cart.keys(), I)] fn reserve(cart: BTreeMap<String, u32>) {}",
     "#[once(keys = sorted(&ids), I)] fn reserve(ids: HashSet<u64>) {}",
@@ -180,6 +181,7 @@ const WRONG: &[(&str, &[&str])] = &[
         "first_key_may_vary",
         &[
             "#[once(keys = &ids, I)] fn reserve(ids: HashSet<u64>) {}",
+            "#[once(keys = stock_keys(skus)?, I)] fn reserve(skus: &[String]) {}",
             "#[once(keys = stock_keys(&cart), I)] fn reserve(cart: HashMap<String, u32>) {}",
             "#[once(keys = cart.items.keys(), I)] fn reserve(cart: Cart) {}",
             "#[once(keys = ids.iter().collect::<HashSet<_>>(), I)] fn reserve(ids: Vec<u64>) {}",

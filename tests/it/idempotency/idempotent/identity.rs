@@ -70,7 +70,7 @@ async fn functions_with_the_same_name_in_different_modules_do_not_share_results(
     .await;
 }
 
-#[distributed_lock(keys = items.iter().map(|item| format!("item:{item}")), idempotent = "24h")]
+#[distributed_lock(keys = items.iter().map(|item| format!("item:{item}")), idempotent = "24h", allow(first_key_may_vary))]
 async fn reserve(items: &[u32]) -> Result<Vec<u32>, LockError> {
     Ok(items.to_vec())
 }
