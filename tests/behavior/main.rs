@@ -131,6 +131,8 @@ const SAMPLE: &[&str] = &[
     "at_most_once::a_successful_call_leaves_no_in_progress_marker_behind",
     "at_most_once::a_successful_call_takes_two_to_four_requests",
     "doubts::only_in_doubt_keys_are_listed",
+    "unmarked_calls::a_key_in_doubt_rejects_the_call_however_it_asks_for_the_lock",
+    "unmarked_calls::the_check_takes_at_most_one_request",
     "jobs::a_failed_run_is_recorded",
     "jobs::a_job_can_be_triggered_and_paused_from_another_process",
     "paused::a_paused_command_that_lost_a_race_does_not_block_its_job",

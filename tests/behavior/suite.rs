@@ -68,6 +68,7 @@ mod late;
 mod paused;
 mod at_most_once;
 mod doubts;
+mod unmarked_calls;
 mod recovery;
 mod on_drop;
 mod runtimes;
@@ -110,6 +111,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         paused::TESTS,
         at_most_once::TESTS,
         doubts::TESTS,
+        unmarked_calls::TESTS,
         recovery::TESTS,
         on_drop::TESTS,
         runtimes::TESTS,

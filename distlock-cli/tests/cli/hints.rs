@@ -41,7 +41,9 @@ async fn the_hint_for_an_in_doubt_key_explains_how_to_clear_and_prevent_it() {
     );
 
     let unprotected = "run k --ttl 1h --idempotent 1h false";
-    let said = notes(&server, unprotected, 1).await;
+    let said = notes(&server, unprotected, 77).await;
+    assert!(said.contains("`distlock resolve`"), "{said}");
+    let said = notes(&server, "run k --ttl 1h false", 1).await;
     assert!(said.contains("warning: `k` is in doubt"), "{said}");
 
     let said = notes(&server, "forget k", 77).await;

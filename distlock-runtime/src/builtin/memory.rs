@@ -254,6 +254,13 @@ impl Store for MemoryStore {
                 self.change_mark(mark, None, mark.keep);
             }
 
+            if let Acquired::Granted(_) = acquired
+                && let Some(query) = locks.iter().find_map(|lock| lock.mark_query)
+                && self.step_one(&query.key, |record, _| record.result.is_none())
+            {
+                query.note_absent();
+            }
+
             Ok(acquired)
         })
     }

@@ -22,7 +22,7 @@ use self::acquiring::Acquiring;
 use self::claim::NoLock;
 use self::own_transaction::Kept;
 use self::result_poll::look_for_result;
-use super::at_most_once::{MarkedAttempt, UnreadableResult};
+use super::at_most_once::{DoubtCheck, MarkedAttempt, UnreadableResult};
 use super::engine::Engine;
 use super::nested::NestedCall;
 use super::nested::frames;
@@ -65,7 +65,7 @@ pub(super) fn acquire(
 
         // Confine `acquired` to this block, so that the future doesn't have to store it across the
         // final `.await`.
-        let for_recovery = {
+        let last_step = {
             let acquired = match rare {
                 Some(rare) => rare.await,
                 None => acquire_from_store(engine, &acquisition).await,
@@ -76,14 +76,34 @@ pub(super) fn acquire(
                 events::not_run(acquisition.request.context.function, error);
             }
 
-            match lock_for_recovery(&acquired, &acquisition) {
-                Some(locking) => locking,
-                None => return acquired,
+            match acquired {
+                Ok(guard) => match DoubtCheck::of(guard.engine(), guard.lease()) {
+                    Some(check) => boxed(unless_in_doubt(check, guard)),
+                    None => return Ok(guard),
+                },
+                Err(no_lock) => match lock_for_recovery(&no_lock, &acquisition) {
+                    Some(locking) => locking,
+                    None => return Err(no_lock),
+                },
             }
         };
 
-        for_recovery.await
+        last_step.await
     }
+}
+
+/// Returns `guard` if its call passes `check`. Otherwise, releases the locks and fails.
+async fn unless_in_doubt(check: DoubtCheck, guard: LockGuard) -> Result<LockGuard, NoLock> {
+    let Err(error) = check.run().await else {
+        return Ok(guard);
+    };
+
+    // The caller may turn to the operator's methods next, which need the lock. After any other
+    // error, a release would probably make the caller wait in vain, so the watchdog sends it.
+    if matches!(error, LockError::InDoubt { .. }) {
+        let _ = guard.release().await;
+    }
+    Err(error.into())
 }
 
 /// Starts recovery if the store returned an unreadable result and the call has `recover`.
@@ -92,10 +112,10 @@ pub(super) fn acquire(
 /// The returned future acquires the same locks with `idempotent` turned off, so that the call can
 /// run `recover` while holding them.
 fn lock_for_recovery(
-    acquired: &Result<LockGuard, NoLock>,
+    no_lock: &NoLock,
     acquisition: &Acquisition,
 ) -> Option<BoxFuture<'static, Result<LockGuard, NoLock>>> {
-    let Err(NoLock::Done(saved)) = acquired else {
+    let NoLock::Done(saved) = no_lock else {
         return None;
     };
 

@@ -39,6 +39,9 @@
 //!    before the lock is released. In every other case, it records in the mark that the attempt has
 //!    ended.
 //!
+//! An idempotent call without `at_most_once` writes no mark, but fails if its key is in doubt
+//! (`doubt_check.rs`).
+//!
 //! # Dropped calls
 //!
 //! What happens to the mark of a dropped call depends on how far the call has progressed:
@@ -117,12 +120,14 @@ mod state;
 mod recovery;
 mod operator;
 mod unreadable;
+mod doubt_check;
 mod slot;
 mod format;
 #[cfg(fuzzing)]
 pub mod fuzz;
 
 pub(crate) use self::attempt::MarkedAttempt;
+pub(super) use self::doubt_check::DoubtCheck;
 pub(super) use self::first_write::FirstWrite;
 pub(super) use self::format::mark_key;
 pub use self::gate::Gate;

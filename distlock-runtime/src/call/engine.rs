@@ -217,9 +217,9 @@ impl Engine {
         context.min_hold = settings.min_hold.unwrap_or_default();
         context.set_origin(settings.origin, options.job());
 
-        if settings.at_most_once {
-            // Record when the call started. If the call finds its key in doubt after acquiring the
-            // lock, it needs to know how much of `wait` is left.
+        if settings.uses_mark() {
+            // Record when the call started. If the call has to wait for its mark after acquiring
+            // the lock, it needs to know how much of `wait` is left.
             context.asked = Time::now();
         }
 
@@ -236,6 +236,7 @@ impl Engine {
             identity,
             context,
             attempts: 0.into(),
+            is_unmarked: false.into(),
             left_until: OnceLock::new(),
             suspended: OnceLock::new(),
         };

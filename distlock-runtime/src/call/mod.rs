@@ -5,7 +5,8 @@
 //! 1. [`Engine::request`] resolves and validates the options, without contacting the store.
 //! 2. `acquire` acquires the locks. A call with `wait` joins a queue, and any other call retries
 //!    with backoff. `nested` reenters the locks that the task already holds. An idempotent call may
-//!    receive a saved result instead of the locks, in which case it skips steps 3 and 4.
+//!    receive a saved result instead of the locks, in which case it skips steps 3 and 4. Without
+//!    `at_most_once`, it fails here if its key is in doubt.
 //! 3. `run` polls the body, checking the lease before each poll. Meanwhile, the watchdog renews the
 //!    lease.
 //! 4. `release` releases the locks and saves the result, or hands the lock over to the next local

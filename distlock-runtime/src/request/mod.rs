@@ -11,7 +11,7 @@ use std::any::Any;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use crate::store::{Lock, Save};
 use crate::types::key::{Key, Keys};
 use crate::types::options::Settings;
 
-/// The keys and resolved options of one call. Immutable, except for `context`, `attempts` and
+/// The keys and resolved options of one call. Immutable, except for `context`, the atomics and
 /// the `OnceLock`s.
 pub(crate) struct Request {
     /// Identifies the lock manager's engine. A call can only reenter locks that were acquired
@@ -53,6 +53,8 @@ pub(crate) struct Request {
     pub(crate) context: CallContext,
     /// How many times the call has tried to acquire its locks.
     pub(crate) attempts: AtomicU32,
+    /// Whether the request that acquired the locks also found that the result's key has no mark.
+    pub(crate) is_unmarked: AtomicBool,
     /// The time at which `min_hold` ends. This is only set if a shutdown begins during `min_hold`,
     /// in which case the locks expire at this time instead of being released.
     pub(crate) left_until: OnceLock<Time>,
@@ -75,6 +77,7 @@ impl Request {
             identity: Identity::default(),
             context: CallContext::nobody(),
             attempts: AtomicU32::new(0),
+            is_unmarked: AtomicBool::new(false),
             left_until: OnceLock::new(),
             suspended: OnceLock::new(),
         }
@@ -127,6 +130,7 @@ impl Request {
             identity: Identity::default(),
             context: self.context.for_another_lock(),
             attempts: AtomicU32::new(0),
+            is_unmarked: AtomicBool::new(false),
             left_until: OnceLock::new(),
             suspended: OnceLock::new(),
         }

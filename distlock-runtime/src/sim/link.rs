@@ -168,6 +168,13 @@ impl Server {
         self.process.enter(super::APPLICATION, || step(&self.locks))
     }
 
+    fn has_result(&self, key: &str) -> bool {
+        let lock = Lock::new(key, "", Duration::ZERO);
+        self.step(|store| now(store.result(lock)))
+            .unwrap()
+            .is_some()
+    }
+
     fn count(&self, token: &str, change: impl Fn(usize) -> usize) {
         let mut on_their_way = self.on_their_way.lock().unwrap();
         let count = change(on_their_way.remove(token).unwrap_or(0));
@@ -321,11 +328,21 @@ impl Store for Link {
         }
         let sent = sent(locks);
         Box::pin(async move {
-            let acquire = |server: &Server, locks: Vec<Lock<'_>>| {
-                server.step(|store| now(store.acquire(&locks)))
+            let query = locks.iter().find_map(|lock| lock.mark_query);
+            let mark_key = query.map(|query| query.key.clone());
+            let acquire = move |server: &Server, locks: Vec<Lock<'_>>| {
+                let acquired = server.step(|store| now(store.acquire(&locks)));
+                let is_granted = matches!(acquired, Ok(Acquired::Granted(_)));
+                let is_unmarked =
+                    is_granted && mark_key.is_some_and(|key| !server.has_result(&key));
+                (acquired, is_unmarked)
             };
-            let acquired = self.ask_for(sent.clone(), acquire).await?;
+
+            let (acquired, is_unmarked) = self.ask_for(sent.clone(), acquire).await?;
             confirm_marks(locks, &sent);
+            if let Some(query) = query.filter(|_| is_unmarked) {
+                query.note_absent();
+            }
             acquired
         })
     }

@@ -24,7 +24,7 @@ pub struct Capabilities<'a> {
     pub(crate) may_overtake: bool,
     pub(crate) longest_result: usize,
     pub(crate) schema: Option<&'a Arc<str>>,
-    /// Whether a lock request can also carry a change to the key's mark.
+    /// Whether a lock request can also carry a change to the key's mark, or a question about it.
     pub(crate) carries_marks: bool,
     /// For a store in this process's memory, the flag that records whether it has logged its
     /// warning. The flag's address also identifies that memory.

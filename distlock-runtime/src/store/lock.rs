@@ -4,7 +4,7 @@ use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MarkChange;
+use super::{MarkChange, MarkQuery};
 
 /// The description of a lock in a request to a store.
 ///
@@ -64,6 +64,8 @@ pub struct Lock<'a> {
     /// A change to the key's mark, which the store may apply as part of this acquisition or
     /// release.
     pub(crate) mark: Option<&'a Arc<MarkChange>>,
+    /// A question about the key's mark, which the store may answer as part of this acquisition.
+    pub(crate) mark_query: Option<&'a MarkQuery>,
     /// The [last bytes](result_tail) of the result that [`Store::forget`](super::Store::forget)
     /// should delete. A built-in store deletes the key's result only if it ends with these bytes.
     /// `None` matches any result. See [`tail_of`](Self::tail_of) for how `Store::replace_result`
@@ -159,6 +161,7 @@ impl<'a> Lock<'a> {
             save: None,
             asked_at: 0,
             mark: None,
+            mark_query: None,
             result_tail: None,
             replaces_result: false,
             is_of_holder: false,

@@ -81,3 +81,36 @@ impl MarkChange {
         self.is_confirmed.load(Ordering::Acquire)
     }
 }
+
+/// The question whether a key has a mark, which a store may answer as part of `acquire` to save a
+/// round trip.
+///
+/// The store must look for the mark after it has granted the lock, or in the same atomic step. It
+/// is free to ignore the question. If the store doesn't call [`note_absent`](Self::note_absent),
+/// distlock reads the mark separately with `Store::result`.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+pub(crate) struct MarkQuery {
+    /// The key under which the mark would be saved as a result.
+    pub(crate) key: String,
+    is_absent: AtomicBool,
+}
+
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+impl MarkQuery {
+    pub(crate) fn new(key: String) -> MarkQuery {
+        MarkQuery {
+            key,
+            is_absent: AtomicBool::new(false),
+        }
+    }
+
+    /// Records that the store has granted the lock, and has nothing under `key`.
+    pub(crate) fn note_absent(&self) {
+        self.is_absent.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_absent(&self) -> bool {
+        self.is_absent.load(Ordering::Acquire)
+    }
+}

@@ -125,7 +125,7 @@ pub use self::lock::{Lock, LockMode, Save};
 pub(crate) use self::lock::{MAX_RESERVATION, RESERVATION_SLACK, WILL_QUEUE, result_tail};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::marks::{CLEARED_END, is_cleared_mark};
-pub(crate) use self::marks::{CLEARED_MARK, MARK_SUFFIX, MarkChange, is_listed};
+pub(crate) use self::marks::{CLEARED_MARK, MARK_SUFFIX, MarkChange, MarkQuery, is_listed};
 pub(crate) use self::owned::OwnedLock;
 pub(crate) use self::replace::{Replacement, key_is_busy, last_answer, replace_under_lock};
 pub(crate) use self::simple::concurrently;
@@ -428,6 +428,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns the saved result of a key, if there is one.
+    ///
+    /// A store that saves results must implement this method. An idempotent call uses it to check
+    /// that its key isn't in doubt.
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         boxed(ready(Err(no_results("result"))))
     }

@@ -36,6 +36,7 @@ impl OwnedLock {
                 owner: "",
                 save: None,
                 mark: None,
+                mark_query: None,
                 result_tail: None,
                 holder: None,
                 ..*lock

@@ -161,7 +161,8 @@ pub enum LockError {
         reason: String,
     },
     /// An earlier `at_most_once` call started but ended without a result, so its work may or may
-    /// not have been done. The function didn't run.
+    /// not have been done. The function didn't run. Any idempotent call can fail with this error,
+    /// even if it doesn't use `at_most_once` itself.
     ///
     /// Without `recover`, the key stays in doubt until that state expires, or until someone calls
     /// [`LockManager::resolve`](crate::LockManager::resolve) or

@@ -151,9 +151,16 @@ async fn forget_is_rejected_while_a_call_is_running(cx: &Context) {
 /// next call.
 async fn forget_holds_the_lock_while_deleting_a_saved_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    // A call without `at_most_once` saves its result, but doesn't delete the in-progress marker
-    // that the failed attempt left behind.
-    leave_in_doubt(cx.locks.lock("k")).await;
+    // A call without `at_most_once` saves its result, but doesn't delete the checked mark that the
+    // failed attempt left behind.
+    let attempt = once(cx.locks.lock("k")).recover(Duration::ZERO, || async { Ok(None) });
+    attempt
+        .run(fails(LockError::NotInstalled))
+        .await
+        .unwrap_err();
+    let doubt = cx.other.doubt("k").await.unwrap().unwrap();
+    let lookup = async { Ok::<Option<u32>, LockError>(None) };
+    cx.other.recover(&doubt, lookup).await.unwrap();
     pay(cx.locks.lock("k"), returns(1)).await.unwrap();
     spy.inject(Fault::HoldAnswersTo("forget"));
     let forgetting = tokio::spawn(async move { locks.forget("k").await });

@@ -1,7 +1,14 @@
 //! Tests that with `at_most_once`, the handler doesn't run again if the outcome of an earlier
 //! attempt is unknown.
 
+use std::convert::Infallible;
+
+use axum::body::{Body, to_bytes};
+use axum::http::{Request, Response};
+use distlock::LockManager;
+use distlock::http::IdempotencyLayer;
 use harness::eventually::eventually;
+use tower::{Layer, ServiceExt, service_fn};
 
 use super::Process;
 
@@ -29,6 +36,32 @@ async fn a_retry_reruns_the_handler_only_if_the_status_code_proves_that_no_work_
         .send("POST /once?status=502", "key-502", "another body")
         .await
         .assert_is(422, "key-reused");
+}
+
+#[tokio::test]
+async fn a_layer_without_at_most_once_does_not_run_a_request_that_is_in_doubt() {
+    let locks = LockManager::in_memory();
+    let send = async |at_most_once, status: u16| {
+        let layer = IdempotencyLayer::new(locks.clone(), "api", |_| Some("42".to_owned()));
+        let respond = move |_| async move {
+            let response = Response::builder().status(status).body(Body::empty());
+            Ok::<_, Infallible>(response.unwrap())
+        };
+        let service = layer.at_most_once(at_most_once).layer(service_fn(respond));
+
+        let request = Request::post("/pay").header("idempotency-key", "c0ffee-8e03978e");
+        service
+            .oneshot(request.body(Body::empty()).unwrap())
+            .await
+            .unwrap()
+    };
+
+    assert_eq!(send(true, 502).await.status(), 502);
+    let (head, body) = send(false, 200).await.into_parts();
+    let body = to_bytes(body, usize::MAX).await.unwrap();
+    let body = String::from_utf8_lossy(&body);
+    assert!(head.status == 500 && body.contains("in-doubt"), "{body}");
+    assert!(!head.headers.contains_key("retry-after"));
 }
 
 #[tokio::test]

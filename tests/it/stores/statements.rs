@@ -36,7 +36,7 @@ async fn a_wait_timeout_costs_no_extra_statements_on_mysql() {
     let server = harness::mysql::Mysql::start("--general-log --log-output=TABLE").await;
     let sql = "SELECT count(*) FROM mysql.general_log WHERE user_host LIKE 'app%'";
     let count = async || server.query(sql).await[0][0].parse().unwrap();
-    expect(&server.url(), [(2, 2), (2, 2), (4, 4)], count).await;
+    expect(&server.url(), [(2, 2), (3, 3), (4, 4)], count).await;
 }
 
 /// Checks how many statements each `Kind` of call sends. For each kind, `per_call` holds the normal

@@ -20,7 +20,7 @@ use tokio_postgres::types::{ToSql, Type};
 
 pub(super) use self::placeholders::fill;
 use self::placeholders::{
-    ReleaseArguments, for_batch, is_comment, with_answer, with_flush, with_release,
+    ReleaseArguments, for_batch, is_comment, unmarked_column, with_answer, with_flush, with_release,
 };
 use crate::builtin::Result;
 use crate::store::SHORT_RESULT;
@@ -32,6 +32,18 @@ const NUMBERS: Type = Type::INT8_ARRAY;
 const FLAG: Type = Type::BOOL;
 /// The parameter types of `distlock_acquire_or_queue`.
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
+/// Like `ASK`, followed by the key of a mark.
+const ASK_CHECKING: &[Type] = &[
+    TEXTS,
+    TEXTS,
+    TEXT,
+    Type::INT4,
+    NUMBER,
+    TEXTS,
+    FLAG,
+    NUMBER,
+    TEXT,
+];
 /// The parameter types for replacing a saved result: the key, the old result, the new result, and
 /// how long to keep the new result.
 const REPLACE: &[Type] = &[TEXT, TEXT, TEXT, NUMBER];
@@ -40,8 +52,12 @@ const REPLACE: &[Type] = &[TEXT, TEXT, TEXT, NUMBER];
 const ACQUIRE_COLUMNS: &str = "key text, token text, owner text, ttl bigint, idempotent boolean";
 const RELEASE_COLUMNS: &str = "key text, token text, result text, keep bigint, unanswered boolean";
 
+/// The fields of a member in a batch for `distlock_acquire_or_queue`.
+const ASK_COLUMNS: &str = "keys text[], tokens text[], owner text, mode integer, ttl bigint, \
+                           idempotent text[], waits boolean, patience bigint, is_plain_share boolean";
+
 /// The number of queries that a connection may prepare.
-pub(crate) const PREPARED: usize = 31;
+pub(crate) const PREPARED: usize = 35;
 
 /// The values for the parameters of a query.
 pub(crate) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
@@ -129,8 +145,12 @@ pub(crate) struct Queries {
     pub(crate) acquire_plain: Query,
     /// Like `acquire`, and also creates the mark of a call with `at_most_once`.
     pub(crate) acquire_marking: Query,
+    /// Like `acquire`, and also reports whether the key has a mark.
+    pub(crate) acquire_checking: Query,
     /// The general acquisition, which can also queue the caller.
     pub(crate) ask: Query,
+    /// Like `ask`, and also reports whether the result's key has a mark.
+    pub(crate) ask_checking: Query,
     /// Like `ask`, with a fast path for a single reader or permit. Requests for this query and for
     /// `ask` go into the same batches.
     pub(crate) ask_share: Query,
@@ -199,6 +219,8 @@ impl Queries {
             acquire_plain: builder.plain(include_str!("sql/acquire_plain.sql"), &acquire),
             acquire,
             acquire_marking: builder.acquire_marking(),
+            acquire_checking: builder.acquire_checking(),
+            ask_checking: builder.ask_checking(),
             ask_share: Query {
                 batched: ask.batched.clone(),
                 ..builder.prepared(include_str!("sql/ask_share.sql"), ASK)
@@ -284,14 +306,45 @@ impl Builder<'_> {
         }
     }
 
+    fn acquire_checking(&mut self) -> Query {
+        let sql = format!(
+            "SELECT fence, <result>, {} FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
+            unmarked_column("$6")
+        );
+
+        let key = "(ARRAY(SELECT mark_key FROM members ORDER BY ordinality))[ordinality]";
+        let end = format!(
+            "SELECT fence, <result>, ordinality, {} FROM answers",
+            unmarked_column(key)
+        );
+        let batch = fill(include_str!("sql/batch_acquire.sql"), "<select>", &end);
+        Query {
+            batched: Some(self.batch(&batch, &format!("{ACQUIRE_COLUMNS}, mark_key text"))),
+            ..self.prepared(&sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT])
+        }
+    }
+
     fn ask(&mut self) -> Query {
         let sql =
             "SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)";
-        let columns = "keys text[], tokens text[], owner text, mode integer, ttl bigint, \
-                       idempotent text[], waits boolean, patience bigint, is_plain_share boolean";
         Query {
-            batched: Some(self.batch(include_str!("sql/batch_ask.sql"), columns)),
+            batched: Some(self.batch(include_str!("sql/batch_ask.sql"), ASK_COLUMNS)),
             ..self.prepared(sql, ASK)
+        }
+    }
+
+    fn ask_checking(&mut self) -> Query {
+        let sql = format!(
+            "SELECT <answer>, {} \
+             FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
+            unmarked_column("$9")
+        );
+
+        let answer = format!("<answer>, {}", unmarked_column("m.mark_key"));
+        let batch = fill(include_str!("sql/batch_ask.sql"), "<answer>", &answer);
+        Query {
+            batched: Some(self.batch(&batch, &format!("{ASK_COLUMNS}, mark_key text"))),
+            ..self.prepared(&sql, ASK_CHECKING)
         }
     }
 

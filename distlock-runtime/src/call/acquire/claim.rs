@@ -11,6 +11,7 @@
 //! every attempt that the store may have rolled back, even if the rollback succeeded.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::busy::busy;
@@ -19,7 +20,7 @@ use crate::LockError;
 use crate::admission::Permit;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
-use crate::call::at_most_once::FirstWrite;
+use crate::call::at_most_once::{DoubtCheck, FirstWrite};
 use crate::call::engine::Engine;
 use crate::events::Finality;
 use crate::lease::{Lease, deadline};
@@ -202,6 +203,7 @@ impl Claim {
         }
 
         let mark = self.first_mark(was_unsettled);
+        let query = DoubtCheck::query(&self.engine, &self.acquisition.request);
 
         // The store may grant the lock immediately, so the lease is measured from before the
         // request is sent.
@@ -211,6 +213,7 @@ impl Claim {
             lock.next_try = next_try;
             lock.expects_refusal = self.expects_refusal;
             lock.mark = mark.as_ref();
+            lock.mark_query = query.as_deref().filter(|_| lock.idempotent);
         }
 
         let sending = match self.acquisition.request.suspended.get() {
@@ -230,6 +233,12 @@ impl Claim {
                 // If `accept` failed, the lock was acquired in the store but this call can't use
                 // it. Keep `is_unsettled` set in that case, so that the lock is released.
                 self.is_unsettled = lease.is_err();
+
+                // The answer only holds for as long as this grant does.
+                if lease.is_ok() && query.is_some_and(|query| query.is_absent()) {
+                    let request = &self.acquisition.request;
+                    request.is_unmarked.store(true, Ordering::Relaxed);
+                }
                 return lease;
             }
             Err(refused) => refused,
@@ -336,10 +345,10 @@ pub(in crate::call) fn accept(
     sent: Time,
 ) -> Result<Lease, Refused> {
     // Acquiring a lock normally shows that the store is working again, so reset the failure streak.
-    // An at-most-once call could still fail to write its mark, so it resets the streak later, just
-    // before its function starts.
+    // A call could still fail to read or write its mark, so it resets the streak later, just before
+    // its function starts.
     let settings = &acquisition.request.settings;
-    if !settings.at_most_once {
+    if !settings.uses_mark() {
         engine.end_failure_streak(acquisition.request.keys.first());
     }
 

@@ -13,11 +13,11 @@ use super::format::StoredMark;
 use super::slot::DatedMark;
 use super::state::Lookup;
 use super::time_limits::{end_of_recovery, end_of_wait, with_retries};
-use crate::LockError;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::Purpose;
 use crate::types::advice::Advice;
+use crate::{Lease, LockError, events};
 
 /// The pause before `recover` is called again.
 const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
@@ -92,16 +92,20 @@ pub(super) fn settle_for(
     let is_same_request = attempt.compare_with(&earlier.mark)?;
 
     let (Some(settle), true) = (attempt.lease.settings().settle, is_same_request) else {
-        let text = format!(
-            "the key is in doubt, so the function didn't run; check whether the work was done, \
-             then {}",
-            Advice::ResolveOrForgetDoubt
-        );
-        attempt.report("refused", &text);
+        report_refusal(&attempt.lease);
         return Err(earlier.in_doubt(attempt.lease.key(), None));
     };
 
     Ok(settle)
+}
+
+/// Reports that the call that holds `lease` can't start until someone resolves its key.
+pub(super) fn report_refusal(lease: &Lease) {
+    let text = format!(
+        "the key is in doubt, so the function didn't run; check whether the work was done, then {}",
+        Advice::ResolveOrForgetDoubt
+    );
+    let _ = events::contained(|| lease.reporter().doubt("refused", &text));
 }
 
 /// Waits until it is time to run `recover` again. Fails if the call's `wait` or its time to hold
@@ -110,7 +114,7 @@ pub(super) async fn pause(attempt: &MarkedAttempt, question: &Question) -> Resul
     let Question { earlier, at, .. } = question;
     let now = Time::now();
     let settled = at.saturating_add(question.lookup.settle_left());
-    let end_of_wait = end_of_wait(attempt);
+    let end_of_wait = end_of_wait(&attempt.lease);
     let mut next = now
         .saturating_add(RECOVERY_PAUSE)
         .min(settled)

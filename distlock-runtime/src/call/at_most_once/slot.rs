@@ -44,6 +44,16 @@ pub(super) struct DatedMark {
 }
 
 impl DatedMark {
+    /// Describes a mark whose age couldn't be read, as if it had just been written.
+    pub(super) fn unknown(mark: StoredMark) -> DatedMark {
+        DatedMark {
+            mark,
+            age: Duration::ZERO,
+            expires: None,
+            is_dated_by_store: false,
+        }
+    }
+
     /// Returns how long to wait to be certain that the attempt ended at least `time` ago.
     pub(super) fn until_over_for(&self, time: Duration) -> Duration {
         self.mark
@@ -365,9 +375,9 @@ impl MarkSlot {
 
     /// Returns the `Purpose` that admission control uses for this slot's reads.
     fn read_purpose(&self) -> Purpose<'static> {
-        // If the read isn't for an at-most-once call, it must be for an operator, because nothing
+        // If the read isn't for an idempotent call, it must be for an operator, because nothing
         // else accesses marks.
-        if self.call.settings.at_most_once {
+        if self.call.settings.idempotent.is_some() {
             Purpose::Progress
         } else {
             Purpose::Operator

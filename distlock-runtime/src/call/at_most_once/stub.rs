@@ -11,10 +11,11 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use crate::LockError;
 use crate::call::engine::Engine;
 use crate::lease::Lease;
-use crate::request::{Acquisition, ResultMark};
-use crate::store::{MarkChange, StoreError};
+use crate::request::{Acquisition, Request, ResultMark};
+use crate::store::{MarkChange, MarkQuery, StoreError};
 
 pub(crate) struct MarkedAttempt(Infallible);
 
@@ -72,6 +73,22 @@ impl FirstWrite {
 
     pub(crate) fn undo(&self, _: Arc<Engine>, _: Acquisition) {
         match self.never {}
+    }
+}
+
+pub(crate) struct DoubtCheck(Infallible);
+
+impl DoubtCheck {
+    pub(crate) fn query(_: &Engine, _: &Request) -> Option<Box<MarkQuery>> {
+        None
+    }
+
+    pub(crate) fn of(_: &Arc<Engine>, _: &Lease) -> Option<DoubtCheck> {
+        None
+    }
+
+    pub(crate) async fn run(self) -> Result<(), LockError> {
+        match self.0 {}
     }
 }
 

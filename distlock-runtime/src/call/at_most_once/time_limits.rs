@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::attempt::MarkedAttempt;
+use super::slot::MarkSlot;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::Engine;
@@ -52,8 +53,8 @@ pub(super) fn make_time_for_rerun(attempt: &MarkedAttempt) -> Result<(), LockErr
     Ok(())
 }
 
-pub(super) fn end_of_wait(attempt: &MarkedAttempt) -> Time {
-    let request = attempt.lease.request();
+pub(super) fn end_of_wait(lease: &Lease) -> Time {
+    let request = lease.request();
     let settings = &request.settings;
     let wait = settings.wait_budget(settings.wait.unwrap_or_default());
     request.context.asked.saturating_add(wait)
@@ -72,17 +73,27 @@ pub(super) fn end_of_recovery(attempt: &MarkedAttempt) -> Time {
     Time::after(limit.saturating_sub(margin + root.hold_age()))
 }
 
-/// Sends a request, and retries it with the call's backoff after transient errors.
+/// Like [`retry_under`], for a request of an attempt's gate.
+pub(super) fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
+    attempt: &MarkedAttempt,
+    request: impl Fn() -> F,
+) -> impl Future<Output = Result<T, LockError>> {
+    retry_under(&attempt.lease, &attempt.slot, "mark the start of", request)
+}
+
+/// Sends a request for the mark in `slot`, and retries it with the call's backoff after transient
+/// errors. In an error, `action` and the key describe what has failed.
 ///
 /// Retries continue until the call's `wait` or half of its time to hold the lock is used up, but
 /// for at least one command timeout. A call without `wait` then makes as many additional retries as
 /// its `retry` option allows.
-pub(super) async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
-    attempt: &MarkedAttempt,
+pub(super) async fn retry_under<T, F: Future<Output = Result<T, StoreError>>>(
+    lease: &Lease,
+    slot: &MarkSlot,
+    action: &str,
     request: impl Fn() -> F,
 ) -> Result<T, LockError> {
-    let slot = &attempt.slot;
-    let settings = attempt.lease.settings();
+    let settings = lease.settings();
     let mut retries = if settings.wait.is_some() {
         0
     } else {
@@ -98,11 +109,11 @@ pub(super) async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        attempt.lease.reporter().failed(&source);
+        lease.reporter().failed(&source);
 
         let limit = hold_limit(settings).unwrap_or(Duration::MAX);
-        let hold_left = limit.saturating_sub(attempt.lease.held_for());
-        let end = end_of_wait(attempt)
+        let hold_left = limit.saturating_sub(lease.held_for());
+        let end = end_of_wait(lease)
             .min(Time::after(hold_left.saturating_sub(limit / 2)))
             .max(start.saturating_add(slot.timeout()));
 
@@ -121,7 +132,7 @@ pub(super) async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
             // Only a new call can acquire the lock again.
             Some(until) if source.is_transient() && !source.is(Cause::LockIsGone) => until,
             _ => {
-                let operation = format!("mark the start of `{}`", attempt.lease.key());
+                let operation = format!("{action} `{}`", lease.key());
                 return Err(slot.engine.store_error(operation, attempts, source));
             }
         };
@@ -131,7 +142,7 @@ pub(super) async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
                 .pause_after(&source, slot.request(), pause, until),
         )
         .await?;
-        attempt.lease.ensure_held()?;
+        lease.ensure_held()?;
     }
 }
 

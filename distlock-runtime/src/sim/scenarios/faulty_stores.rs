@@ -7,8 +7,8 @@ use tokio::time::sleep;
 use super::*;
 use crate::sim::here;
 use crate::store::{
-    Acquired, Answer, Boxed, Capabilities, Lock, OnWaitEvent, Released, Renewed, Store, StoreError,
-    Unsupported,
+    Acquired, Answer, Boxed, Capabilities, Lock, MARK_SUFFIX, OnWaitEvent, Released, Renewed,
+    Store, StoreError, Unsupported,
 };
 use crate::{FencingToken, MemoryStore, Severity};
 
@@ -33,7 +33,7 @@ enum Fault {
     /// again.
     Unsettled,
     SilentQueue,
-    /// Never replies to a result lookup.
+    /// Never replies to a result lookup, unless it is for a mark.
     SilentResults,
     /// Returns this fencing token for every lock.
     FixedToken(Option<FencingToken>),
@@ -103,7 +103,7 @@ impl Store for Faulty {
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        if self.fault == Fault::SilentResults {
+        if self.fault == Fault::SilentResults && !lock.key.ends_with(MARK_SUFFIX) {
             Box::pin(pending())
         } else {
             self.memory.result(lock)

@@ -18,8 +18,8 @@ use crate::store::{Acquired, Lock, Store};
 const KEEP: Duration = ms(600_000);
 
 /// A request to a `SlowStore` takes 10 ms, so a call that is dropped after this long is waiting for
-/// the reply to its second request.
-const SECOND_REQUEST: Duration = ms(15);
+/// the reply to its third request. A nested call reads its result and its mark, and then saves.
+const THIRD_REQUEST: Duration = ms(25);
 
 async fn pay(locks: &LockManager, receipt: u32) -> Result<u32, LockError> {
     let request = locks.lock("k").idempotent(KEEP).name("work");
@@ -142,7 +142,7 @@ fn a_panic_during_the_hand_over_after_a_save_does_not_release_the_next_callers_l
         let request = || locks.lock("k").wait(ms(60_000));
         // The save outlives both calls, so the lock is handed over when the save ends.
         let first = request().run(async {
-            let nested = timeout(SECOND_REQUEST, pay(&locks, 1));
+            let nested = timeout(THIRD_REQUEST, pay(&locks, 1));
             nested.await.unwrap_err();
             Ok::<_, LockError>(Lease::current().unwrap())
         });

@@ -61,6 +61,8 @@ sentences! {
             `command_timeout`, the call normally returns the result anyway.";
         DoubtBlocksWork: GUARANTEES, "Interrupted work doesn't run again until your `recover` \
             function or";
+        DoubtBlocksResults: "docs/concepts/idempotency.md", "Every call that saves a result fails with \
+            `LockError::InDoubt` if its key is in doubt, even if it doesn't use `at_most_once`.";
         SettleFollowsAllWork: ONCE, "until `settle` has passed since the interrupted attempt ended";
         NoDoubtWithoutAttempt: "docs/concepts/idempotency.md", "A key is *in doubt* when an attempt \
             started but left no result";
@@ -101,7 +103,6 @@ sentences! {
             acquires the lock";
         Superseded: GUARANTEES, "The store keeps the result that it receives first, and the work can \
             run again once that result expires.";
-        NoMark: GUARANTEES, "A function without `at_most_once` uses the same key";
         Definite: GUARANTEES, "The key is in doubt, unless the error is `definite`";
         DoubtExpired: GUARANTEES, "Nobody resolves an in-doubt key within `keep_doubt`";
         Determined: GUARANTEES, "has determined what happened.";

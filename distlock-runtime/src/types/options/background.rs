@@ -45,7 +45,6 @@ impl Origin {
     }
 
     /// Returns whether the call's key refers to one of distlock's own records.
-    #[cfg(feature = "idempotent")]
     pub(crate) fn uses_own_record(self) -> bool {
         matches!(self, Origin::JobRun | Origin::JobRecord)
     }

@@ -98,6 +98,17 @@ impl Settings {
         }
     }
 
+    /// Returns whether the call saves a result without writing a mark, and therefore has to check
+    /// that its key isn't in doubt. The keys of a job's records never have a mark.
+    pub(crate) fn checks_for_doubt(&self) -> bool {
+        self.idempotent.is_some() && !self.at_most_once && !self.origin.uses_own_record()
+    }
+
+    /// Returns whether the call reads or writes its key's mark before its function starts.
+    pub(crate) fn uses_mark(&self) -> bool {
+        self.at_most_once || self.checks_for_doubt()
+    }
+
     /// Returns how long to wait for a lock held by another call in the same task. This is the same
     /// time that `wait` or `retry` would allow for any other holder.
     pub(crate) fn nested_wait_budget(&self) -> Duration {

@@ -141,7 +141,7 @@ async fn setting_a_name_lets_calls_with_different_type_arguments_share_a_result(
 }
 
 #[tokio::test]
-async fn an_in_doubt_call_can_run_again_after_switching_from_once_to_idempotent() {
+async fn a_key_stays_in_doubt_until_it_is_cleared_after_switching_from_once_to_idempotent() {
     #[once(key = "webhook:<id>", name = "webhook", idempotent = "24h")]
     async fn before(id: u64, kind: u8, cents: u64) -> Result<u32, LockError> {
         if id == 1 {
@@ -161,6 +161,11 @@ async fn an_in_doubt_call_can_run_again_after_switching_from_once_to_idempotent(
 
     let done = locks.scope(before(2, 3, 4)).await.unwrap();
     assert_eq!(locks.scope(after(2, 3, 4)).await.unwrap(), done);
+
+    let error = locks.scope(after(1, 3, 4)).await.unwrap_err().to_string();
+    assert!(error.contains("`forget_doubt`"), "{error}");
+    let doubt = locks.doubt("webhook:1").await.unwrap().unwrap();
+    assert!(locks.forget_doubt(&doubt).await.unwrap());
 
     let first = locks.scope(after(1, 3, 4)).await.unwrap();
     assert_eq!(locks.scope(after(1, 3, 4)).await.unwrap(), first);

@@ -111,6 +111,13 @@ async fn a_client_that_stops_reading_does_not_keep_rows_locked() {
             .name("work")
             .run(async { Ok::<_, LockError>("r".repeat(900_000)) })
     };
+    // Only idempotent calls share a batch with the replays. This one fails, so it saves nothing.
+    let fail = |key: &str| {
+        let request = deaf.lock(key.to_owned()).ttl(FOREVER).idempotent(FOREVER);
+        request
+            .name("work")
+            .run(async { Err::<(), _>(LockError::NotInstalled) })
+    };
     // This may take several tries, because the batch is never sent if its connection still has to
     // prepare the statement. The test fails if any try finds a transaction that is blocked on
     // writing to the client.
@@ -120,10 +127,10 @@ async fn a_client_that_stops_reading_does_not_keep_rows_locked() {
         join_all((0..16).map(pay)).await;
         // Send several batches, so that each connection prepares the statement.
         let keys: Vec<_> = (0..300).map(|key| format!("short:{key}")).collect();
-        join_all(keys.iter().map(|key| lock_and_release(&deaf, key))).await;
+        join_all(keys.iter().map(|key| fail(key))).await;
         let key = uuid::Uuid::new_v4().to_string();
         proxy.hold(Way::Replies);
-        let new = deaf.lock(key.clone()).ttl(FOREVER).acquire();
+        let new = fail(&key);
         let committed = eventually("the commit", async || {
             let blocked = server.query(blocked_writers).await;
             assert!(blocked.is_empty(), "a row is kept by {blocked:?}");

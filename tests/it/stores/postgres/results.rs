@@ -128,6 +128,23 @@ async fn pay_in(transaction: &tokio_postgres::Transaction<'_>, locks: &LockManag
     request.at_most_once().run(saves).await.unwrap();
 }
 
+#[tokio::test]
+async fn a_function_does_not_start_its_transaction_on_a_key_in_doubt() {
+    let (database, locks, mut client) = shop().await;
+    let request = locks
+        .lock("order:1")
+        .idempotent(Duration::from_secs(86_400))
+        .name("pay");
+    let attempt = request
+        .at_most_once()
+        .run(async { Err::<u32, _>(LockError::NotInstalled) });
+    attempt.await.unwrap_err();
+
+    let paid = pay(&locks, &mut client, 1, "first", "COMMIT").await;
+    assert!(matches!(paid, Err(LockError::InDoubt { .. })), "{paid:?}");
+    assert!(database.query("SELECT FROM receipts").await.is_empty());
+}
+
 const MARKS: &str = "SELECT FROM distlock_results WHERE key LIKE '%.mark'";
 
 /// The transaction itself must delete the in-progress marker of the at-most-once call, because the

@@ -165,7 +165,7 @@ impl Connection {
                 .map(|start| format!("({pid}, {start})"));
             connection.session = Some(Session {
                 backend,
-                prepared: Default::default(),
+                prepared: std::array::from_fn(|_| OnceCell::new()),
                 timeouts: Mutex::default(),
             });
         }

@@ -86,6 +86,17 @@ pub(super) fn with_flush(sql: &str) -> String {
     fill(sql, "<with_flush>", column)
 }
 
+/// Returns the column `is_unmarked`, which says whether the key of a granted lock has no mark. `key`
+/// is the SQL expression for the mark's key.
+///
+/// A subquery would use the statement's snapshot, and miss the mark of an attempt that ended while
+/// the statement was running. The function takes a new snapshot, after the lock has been granted.
+pub(super) fn unmarked_column(key: &str) -> String {
+    format!(
+        "CASE WHEN fence IS NOT NULL THEN public.distlock_result({key}) IS NULL END AS is_unmarked"
+    )
+}
+
 /// Expands the statement for a batch. In the statement, `$1` is a JSON array of the members, and
 /// `$2` is the maximum length of a result returned in a row. `columns` declares the members'
 /// fields.

@@ -162,6 +162,48 @@ AND ordinality = ANY (ARRAY(
     )) AS is_marked, CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END AS flush
 FROM answers;
 
+-- acquire_checking
+-- Parameters: text, text, text, int8, bool, text. Prepared.
+SELECT fence, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, CASE WHEN fence IS NOT NULL THEN "public".distlock_result($6) IS NULL END AS is_unmarked
+FROM "public".distlock_acquire_free($1, $2, $3, $4, $5);
+
+-- acquire_checking, for a batch
+-- Parameters: text, int8. Prepared.
+WITH members AS (
+    SELECT *, CASE WHEN idempotent THEN "public".distlock_result(key) END AS result
+    FROM (
+        SELECT *
+        FROM ROWS FROM (json_to_recordset($1::json) AS (key text, token text, owner text, ttl bigint, idempotent boolean, mark_key text)) WITH ORDINALITY member
+        ORDER BY 1, ordinality
+    ) m
+), created AS (
+    INSERT INTO "public".distlock_locks (key, token, owner, expires, fence)
+    SELECT key, token, owner, clock_timestamp() + ttl * interval '1 ms', "public".distlock_fence(0)
+    FROM members
+    WHERE CASE WHEN result IS NULL THEN true END
+    ON CONFLICT DO NOTHING
+    RETURNING key, token, fence
+), tried AS (
+    SELECT *
+    FROM members
+    LEFT JOIN created USING (key, token)
+), answers AS (
+    SELECT fence, result, ordinality
+    FROM tried
+    WHERE fence IS NOT NULL OR result IS NOT NULL
+    UNION ALL
+    SELECT answer.*, m.ordinality
+    FROM (SELECT *
+        FROM tried
+        WHERE fence IS NULL
+        AND result IS NULL
+        ORDER BY key, ordinality) m, LATERAL "public".distlock_acquire_free(m.key, m.token, m.owner, m.ttl, m.idempotent) answer
+)
+SELECT fence, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, ordinality, CASE WHEN fence IS NOT NULL THEN "public".distlock_result((ARRAY(SELECT mark_key
+            FROM members
+            ORDER BY ordinality))[ordinality]) IS NULL END AS is_unmarked
+FROM answers;
+
 -- join
 -- Parameters: text[], text[], text, int4, int8, text[], bool, int8. Prepared.
 WITH queue AS (
@@ -441,6 +483,81 @@ SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || co
         WHERE r.key = m.keys[refused]
         AND right(r.token, 8) = '.revoked'
         AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, m.ordinality, set_config('synchronous_commit', NULL, true)
+FROM (
+    SELECT *, is_plain_share
+    AND (keys[1], tokens[1]) IN (SELECT *
+        FROM granted) AS is_granted
+    FROM members
+    WHERE (SELECT count(*)
+        FROM claimed) + (SELECT count(*)
+        FROM granted) >= 0 OFFSET 0
+) m
+LEFT JOIN LATERAL (
+    SELECT *
+    FROM "public".distlock_acquire_or_queue(m.keys, m.tokens, m.owner, m.mode, m.ttl, m.idempotent, m.waits, m.patience)
+    WHERE NOT m.is_granted OFFSET 0
+) answer (new_fence)
+ON true, LATERAL (SELECT CASE WHEN m.is_granted THEN 0
+    ELSE new_fence END AS fence) f;
+
+-- ask_checking
+-- Parameters: text[], text[], text, int4, int8, text[], bool, int8, text. Prepared.
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = $1[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, CASE WHEN fence IS NOT NULL THEN "public".distlock_result($9) IS NULL END AS is_unmarked
+FROM "public".distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8);
+
+-- ask_checking, for a batch
+-- Parameters: text, int8. Prepared.
+WITH members AS (
+    SELECT *
+    FROM ROWS FROM (json_to_recordset($1::json) AS (keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, is_plain_share boolean, mark_key text)) WITH ORDINALITY member
+    ORDER BY 1, ordinality
+), shares AS (
+    SELECT m.keys[1] AS key, m.*
+    FROM (
+        SELECT *, row_number() OVER (by_key
+            ORDER BY ordinality) AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
+        FROM members
+        WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys)
+    ) m, LATERAL (
+        SELECT count(*), bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
+        FROM "public".distlock_callers c
+        WHERE c.key = m.keys[1]
+    ) holders
+    WHERE m.same_mode
+    AND holders.has_others IS NOT TRUE
+    AND (m.mode = -1 OR holders.count + m.number <= m.mode)
+), claimed AS (
+    INSERT INTO "public".distlock_locks AS l (key, has_callers, fence)
+    SELECT key, key IN (SELECT key
+        FROM shares), "public".distlock_fence(0)
+    FROM (SELECT DISTINCT unnest(keys) AS key
+        FROM members) asked
+    ORDER BY key
+    ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = "public".distlock_fence(l.fence)
+    WHERE excluded.has_callers
+    AND l.token = ''
+    AND l.ctid = (SELECT seen.ctid
+        FROM "public".distlock_locks seen
+        WHERE seen.key = l.key)
+    RETURNING key
+), granted AS (
+    INSERT INTO "public".distlock_callers
+    SELECT key, tokens[1], owner, mode, 'holds', 0, clock_timestamp() + ttl * interval '1 ms'
+    FROM shares
+    WHERE (key IN (SELECT key
+            FROM claimed)) IS TRUE
+    ON CONFLICT DO NOTHING
+    RETURNING key, token
+)
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = m.keys[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, CASE WHEN fence IS NOT NULL THEN "public".distlock_result(m.mark_key) IS NULL END AS is_unmarked, m.ordinality, set_config('synchronous_commit', NULL, true)
 FROM (
     SELECT *, is_plain_share
     AND (keys[1], tokens[1]) IN (SELECT *

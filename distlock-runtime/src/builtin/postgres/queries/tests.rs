@@ -91,8 +91,8 @@ fn named(queries: Queries) -> Vec<(&'static str, Query)> {
         }};
     }
     fields! {
-        acquire acquire_plain acquire_marking join claim
-        ask ask_share renew renew_saving release release_saving
+        acquire acquire_plain acquire_marking acquire_checking join claim
+        ask ask_checking ask_share renew renew_saving release release_saving
         release_unmarking release_share release_suspended release_several fence result download
         transactions_ended forget poll blocked heartbeat status keys result_keys replace
         replace_held revoke busy_for transfer

@@ -19,7 +19,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio_postgres::Row;
 
-use super::queue::Queue;
+use super::queue::{Queue, answer_query};
 use super::{PostgresStore, fencing_token, millis};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
@@ -27,7 +27,7 @@ use crate::builtin::Result;
 use crate::builtin::postgres::queries::rows::{MaybeRow, column};
 use crate::builtin::postgres::queries::{Query, Rows, Values};
 use crate::store::token::is_suspended;
-use crate::store::{Acquired, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
+use crate::store::{Acquired, Grant, Lock, MarkQuery, Refusal, StoreError, WILL_QUEUE};
 
 /// How many acquisitions go straight to the SQL function after a plain `INSERT` finds an existing
 /// row.
@@ -51,7 +51,10 @@ impl PostgresStore {
                 mark: lock.mark.filter(|_| self.durability.is_safe()),
                 ..*lock
             };
-            let rows = self.acquire_free(lock).await?;
+            let rows = match lock.mark_query {
+                Some(query) => boxed(self.acquire_checking(lock, query)).await?,
+                None => self.acquire_free(lock).await?,
+            };
             let row = MaybeRow(rows.first());
             if lock.idempotent
                 && let Some(result) = self.result_in(&row, lock).await?
@@ -61,6 +64,7 @@ impl PostgresStore {
 
             if let Some(fence) = row.get("fence")? {
                 self.leases.insert(locks);
+                answer_query(lock.mark_query, &row)?;
 
                 // Check again, because the request may have reconnected to another server.
                 if let Some(mark) = lock.mark
@@ -184,6 +188,25 @@ impl PostgresStore {
             timeout,
         )
         .await
+    }
+
+    /// Calls `distlock_acquire_free` for an idempotent lock, and looks for the mark in `query`.
+    async fn acquire_checking(&self, lock: &Lock<'_>, query: &MarkQuery) -> Rows {
+        let Lock {
+            key, token, owner, ..
+        } = *lock;
+        let ttl = millis(lock.ttl);
+
+        let values: Values<'_> = &[&key, &token, &owner, &ttl, &true, &query.key];
+        let member = || {
+            json!({
+                "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": true,
+                "mark_key": query.key,
+            })
+        };
+        let statement = &self.queries.acquire_checking;
+        self.query_for(from_ref(lock), statement, values, member, lock.timeout)
+            .await
     }
 
     /// Returns the time left on the lease that blocks the caller, or `None` if the lock may be

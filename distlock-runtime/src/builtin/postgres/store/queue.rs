@@ -15,7 +15,7 @@ use crate::builtin::postgres::queries::{Values, owner};
 use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::builtin::wait::pace::waiter_timeout;
 use crate::builtin::wait::waiters;
-use crate::store::{Grant, Lock, LockMode, Refusal};
+use crate::store::{Grant, Lock, LockMode, MarkQuery, Refusal};
 
 /// What a request does about the queue if the lock is busy.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,6 +54,8 @@ impl PostgresStore {
         let owner = owner::stored(lock);
         let mode = mode_code(lock.mode);
         let ttl = millis(lock.ttl);
+        let mark_query = locks.iter().find_map(|lock| lock.mark_query);
+        let mark_key = mark_query.map(|query| &query.key);
         let values: Values<'_> = &[
             &keys,
             &tokens,
@@ -63,6 +65,7 @@ impl PostgresStore {
             &idempotent,
             &waits,
             &patience,
+            &mark_key,
         ];
 
         // `ask_share.sql` and `batch_ask.sql` have a fast path for a single reader or permit. We
@@ -70,11 +73,15 @@ impl PostgresStore {
         let is_plain_share =
             locks.len() == 1 && lock.mode.is_shared() && !lock.fenced && !lock.idempotent;
         let member = || {
-            json!({
+            let mut member = json!({
                 "keys": keys, "tokens": tokens, "owner": owner, "mode": mode, "ttl": ttl,
                 "idempotent": idempotent, "waits": waits, "patience": patience,
                 "is_plain_share": is_plain_share,
-            })
+            });
+            if let (Some(key), Some(fields)) = (mark_key, member.as_object_mut()) {
+                fields.insert("mark_key".to_owned(), json!(key));
+            }
+            member
         };
 
         // Without notifications, a waiter uses its position in the queue to decide how often to
@@ -83,12 +90,15 @@ impl PostgresStore {
         let is_plain_exclusive = !lock.mode.is_shared() && !lock.idempotent;
         let query = match queue {
             _ if polls => &self.queries.poll,
+            _ if mark_query.is_some() => &self.queries.ask_checking,
             _ if is_plain_share => &self.queries.ask_share,
             Queue::Join if is_plain_exclusive => &self.queries.join,
             Queue::Stay if is_plain_exclusive => &self.queries.claim,
             _ => &self.queries.ask,
         };
 
+        // Only `ask_checking` takes the last value.
+        let values = values.get(..query.types.len()).unwrap_or(values);
         let rows = self
             .query_for(locks, query, values, member, lock.timeout)
             .await?;
@@ -122,6 +132,7 @@ impl PostgresStore {
     ) -> Result<waiters::AcquireReply> {
         if let Some(fence) = row.get("fence")? {
             self.leases.insert(locks);
+            answer_query(locks.iter().find_map(|lock| lock.mark_query), row)?;
             let contended = row.get("contended")?.unwrap_or_default();
             return Ok(waiters::AcquireReply::Granted(Grant {
                 fencing_token: fencing_token(fence, lock),
@@ -186,6 +197,16 @@ impl SendHeartbeats for PostgresStore {
 
         Ok(tokens.iter().map(|token| refusals.remove(*token)).collect())
     }
+}
+
+/// Answers `query` from the row of a grant. Only `Store::acquire` has such a query.
+pub(super) fn answer_query(query: Option<&MarkQuery>, row: &MaybeRow<'_>) -> Result<()> {
+    if let Some(query) = query
+        && row.get("is_unmarked")? == Some(true)
+    {
+        query.note_absent();
+    }
+    Ok(())
 }
 
 /// Encodes a mode as `schema.sql` expects it.

@@ -4,6 +4,7 @@
 //! runs a script. The scripts recognize the caller's own value, so it is safe to retry a request
 //! whose reply was lost.
 
+use std::borrow::Cow;
 use std::slice::from_ref;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -45,6 +46,10 @@ const HAS_RESULT: i64 = 2;
 
 /// The status that an acquisition script returns when it grants the lock and creates its mark.
 const GRANTED_WITH_MARK: i64 = 3;
+
+/// The status that an acquisition script returns when it grants the lock, and finds that the mark
+/// that the caller asked for doesn't exist.
+const GRANTED_UNMARKED: i64 = 4;
 
 /// The `PTTL` of a key without an expiry.
 const NO_EXPIRY: i64 = -1;
@@ -297,20 +302,35 @@ impl Connection {
         self.parse_reply(&reply, from_ref(lock), kind).await
     }
 
-    /// Runs an acquisition script, which also creates `mark` if that is possible.
+    /// Runs an acquisition script. If that is possible, it also creates `mark`, or answers the lock's
+    /// `mark_query`.
     async fn run_acquisition(
         &self,
         script: &'static Script,
         lock: &Lock<'_>,
         mut mark: Option<&MarkChange>,
     ) -> Result<Value> {
+        let mut lock = self.with_answerable_query(lock);
         loop {
-            let eval = Eval::One(script, lock, mark);
-            match self.execute(eval, lock.timeout).await {
-                // The mark is on another shard, so it needs its own request.
-                Err(error) if mark.is_some() && is_cross_slot(&error) => mark = None,
-                reply => return reply,
+            let names_mark = mark.is_some() || lock.mark_query.is_some();
+            let eval = Eval::One(script, &lock, mark);
+            let reply = self.execute(eval, lock.timeout).await;
+            if !(names_mark && reply.as_ref().is_err_and(is_cross_slot)) {
+                return reply;
             }
+
+            // The mark is on another shard, so it needs its own request.
+            mark = None;
+            lock.mark_query = None;
+        }
+    }
+
+    /// Returns a copy of `lock`, without its `mark_query` if the mark may be on another server.
+    fn with_answerable_query<'a>(&self, lock: &Lock<'a>) -> Lock<'a> {
+        let has_one_shard = self.endpoint.setup.has_one_shard();
+        Lock {
+            mark_query: lock.mark_query.filter(|_| has_one_shard),
+            ..*lock
         }
     }
 
@@ -325,7 +345,14 @@ impl Connection {
             return Ok(AcquireReply::Granted(Grant::default()));
         };
 
-        let eval = Eval::AcquireAll(first, locks);
+        let answerable = |lock| self.with_answerable_query(lock);
+        let sent: Cow<'_, [Lock<'_>]> = if self.endpoint.setup.has_one_shard() {
+            locks.into()
+        } else {
+            locks.iter().map(answerable).collect()
+        };
+
+        let eval = Eval::AcquireAll(first, &sent);
         let reply = self.execute(eval, timeout_of(locks)).await?;
         self.parse_reply(&reply, locks, AcquireKind::Retry).await
     }
@@ -338,12 +365,22 @@ impl Connection {
         locks: &[Lock<'_>],
         kind: AcquireKind<'_>,
     ) -> Result<AcquireReply> {
+        if *elements(reply).first().unwrap_or(reply) == Value::Int(GRANTED_UNMARKED)
+            && let Some(query) = locks.iter().find_map(|lock| lock.mark_query)
+        {
+            query.note_absent();
+        }
+
         match elements(reply) {
-            [] if matches!(reply, Value::Int(GRANTED | GRANTED_WITH_MARK)) => {
+            [] if matches!(
+                reply,
+                Value::Int(GRANTED | GRANTED_WITH_MARK | GRANTED_UNMARKED)
+            ) =>
+            {
                 Ok(AcquireReply::Granted(Grant::default()))
             }
             [
-                Value::Int(GRANTED | GRANTED_WITH_MARK),
+                Value::Int(GRANTED | GRANTED_WITH_MARK | GRANTED_UNMARKED),
                 token,
                 Value::Int(others),
             ] => {

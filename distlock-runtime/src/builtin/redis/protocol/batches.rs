@@ -128,7 +128,16 @@ fn acquire(lock: &Lock<'_>, mark: Option<&MarkChange>, identity: &Identity) -> O
     }
 
     let keys = keys(lock, &["", RESULT], identity);
-    let key_count = if mark.is_some() { 4 } else { 2 };
+    let keys = match (mark, lock.mark_query) {
+        (Some(mark), _) => {
+            let name = &mark_name(&mark.key, identity);
+            keys.name(name, "").name(name, RESULT)
+        }
+        (None, Some(query)) => keys.name(&mark_name(&query.key, identity), RESULT),
+        (None, None) => keys,
+    };
+
+    let key_count = keys.count() as u64;
     let settings = |common: Command| common.number(key_count).number(millis(lock.ttl));
     let Some(mark) = mark else {
         return Some(Member::new(&ACQUIRING, keys, settings, |own| {
@@ -136,10 +145,9 @@ fn acquire(lock: &Lock<'_>, mark: Option<&MarkChange>, identity: &Identity) -> O
         }));
     };
 
-    let name = &mark_name(mark, identity);
     Some(Member::new(
         &ACQUIRING,
-        keys.name(name, "").name(name, RESULT),
+        keys,
         |common| settings(common).number(millis(mark.keep)),
         |own| own.value(lock).arg(&mark.text),
     ))
@@ -202,7 +210,7 @@ fn release(
         Some(save) if save.result.len() < MAX_MEMBER_BYTES => {
             let mut keys = keys(lock, &["", RESULT], identity);
             if let Some(mark) = mark {
-                keys = keys.name(&mark_name(mark, identity), RESULT);
+                keys = keys.name(&mark_name(&mark.key, identity), RESULT);
             }
 
             let key_count = keys.count() as u64;

@@ -284,6 +284,7 @@ impl Script {
 #[derive(Clone, Copy)]
 pub(crate) enum Eval<'a> {
     /// A script for one lock. If there is a mark, `ACQUIRE` creates it and `RELEASE` deletes it.
+    /// Otherwise, `ACQUIRE` answers the lock's `mark_query`.
     One(&'a Script, &'a Lock<'a>, Option<&'a MarkChange>),
     /// `ACQUIRE_ALL`, with the first lock and all locks.
     AcquireAll(&'a Lock<'a>, &'a [Lock<'a>]),
@@ -303,16 +304,23 @@ impl Eval<'_> {
     /// Adds the keys and arguments to `eval`, which is an `EVAL` or `EVALSHA`.
     pub(crate) fn command(self, eval: Command, identity: &Identity) -> Command {
         match self {
-            Eval::One(script, lock, None) => script.command(eval, lock, identity),
+            Eval::One(script, lock, None) => match lock.mark_query {
+                Some(query) if script.is(&ACQUIRE) => {
+                    let name = &mark_name(&query.key, identity);
+                    let keys = script.keys(eval, lock, identity, 1).name(name, RESULT);
+                    (script.arguments)(keys.value(lock), lock, identity)
+                }
+                _ => script.command(eval, lock, identity),
+            },
             Eval::One(script, lock, Some(mark)) if script.is(&ACQUIRE) => {
-                let name = &mark_name(mark, identity);
+                let name = &mark_name(&mark.key, identity);
                 let keys = script.keys(eval, lock, identity, 2);
-                let keys = keys.name(name, "").name(name, RESULT);
+                let keys = keys.name(name, RESULT).name(name, "");
                 let command = (script.arguments)(keys.value(lock), lock, identity);
                 command.arg(&mark.text).number(millis(mark.keep))
             }
             Eval::One(script, lock, Some(mark)) => {
-                let name = &mark_name(mark, identity);
+                let name = &mark_name(&mark.key, identity);
                 let keys = script.keys(eval, lock, identity, 1).name(name, RESULT);
                 (script.arguments)(keys.value(lock), lock, identity)
             }
@@ -322,9 +330,9 @@ impl Eval<'_> {
     }
 }
 
-/// Returns the name of the key under which the mark is stored as a result.
-pub(super) fn mark_name<'a>(mark: &'a MarkChange, identity: &'a Identity) -> Name<'a> {
-    identity.name_of(&Lock::new(&mark.key, "", Duration::ZERO))
+/// Returns the name of `key`, under which a mark is stored as a result.
+pub(super) fn mark_name<'a>(key: &'a str, identity: &'a Identity) -> Name<'a> {
+    identity.name_of(&Lock::new(key, "", Duration::ZERO))
 }
 
 /// Returns this store's name if the caller may be in the lock's queue, or else an empty string.
@@ -401,13 +409,17 @@ fn acquire_all(
             .filter_map(|(helper, needed)| needed.then_some(*helper))
     };
     let result = locks.iter().find(|lock| lock.idempotent);
+    let query = result.and_then(|lock| lock.mark_query);
+    let further = usize::from(result.is_some()) + usize::from(query.is_some());
 
-    let mut command =
-        eval.key_count(locks.len() * (1 + helpers().count()) + usize::from(result.is_some()));
+    let mut command = eval.key_count(locks.len() * (1 + helpers().count()) + further);
     for helper in [""].into_iter().chain(helpers()) {
         for lock in locks {
             command = command.name(&identity.name_of(lock), helper);
         }
+    }
+    if let Some(query) = query {
+        command = command.name(&mark_name(&query.key, identity), RESULT);
     }
     if let Some(lock) = result {
         command = command.name(&identity.name_of(lock), RESULT);
@@ -419,9 +431,7 @@ fn acquire_all(
     } else {
         command.mode(first.mode)
     };
-    command = command
-        .number(pause(first))
-        .number(u64::from(result.is_some()));
+    command = command.number(pause(first)).number(further as u64);
     locks.iter().fold(command, Command::value)
 }
 

@@ -47,9 +47,6 @@ struct Attempt {
     is_replaced: bool,
     /// Whether the key has had a result since the attempt started, which ends its mark.
     has_seen_result: bool,
-    /// Whether a function without marks has started on the key before this attempt was over. Its
-    /// result then takes the place of this attempt's.
-    was_overtaken: bool,
 }
 
 impl Attempt {
@@ -92,7 +89,6 @@ impl Judge {
                 was_missed: false,
                 is_replaced: false,
                 has_seen_result: false,
-                was_overtaken: false,
             });
         }
     }
@@ -102,17 +98,18 @@ impl Judge {
         let earlier = self.attempts.all[index].clone();
         let Attempt { key, call: old, .. } = &earlier;
         let record = self.call(*old);
-        let has_marks = earlier.level.keep_mark().is_some() && level.keep_mark().is_some();
+        let is_marked = earlier.level.keep_mark().is_some();
+        let has_marks = is_marked && level.keep_mark().is_some();
         let success = record
             .finished
             .filter(|_| record.ending == Ending::Succeeds);
         let is_unsaved = self.may_save_late(*old);
-        let doubt = self.excuses_for_doubt(&earlier, has_marks);
+        let doubt = self.excuses_for_doubt(&earlier);
 
         if let Some(finished) = success {
             let end = finished + at_least(earlier.level.keep().unwrap_or_default());
             let is_forgotten = self.had_command(&earlier, &[Command::Forget]);
-            let is_decided = doubt.iter().any(|(_, applies)| *applies);
+            let is_decided = !is_marked || doubt.iter().any(|(_, applies)| *applies);
             let excuses = [
                 (Excuse::ResultExpired, age() >= end || is_forgotten),
                 (Excuse::NotSaved, is_unsaved && is_decided),
@@ -124,21 +121,23 @@ impl Judge {
                 &excuses,
                 format_args!("{call:?} repeats {old:?} on `{key}`"),
             );
-        } else if earlier.level.keep_mark().is_some() {
-            let promise = earlier.broken_by_rerun(Promise::DoubtBlocksWork);
+        } else if is_marked {
+            let promise = if has_marks {
+                earlier.broken_by_rerun(Promise::DoubtBlocksWork)
+            } else {
+                Promise::DoubtBlocksResults
+            };
             let how = format_args!("{call:?} starts while {old:?} leaves `{key}` in doubt");
             self.broke_unless(promise, &doubt, how);
         }
 
-        let is_open = self.is_disturbed() || self.is_busy(earlier.call);
         let earlier = &mut self.attempts.all[index];
-        earlier.was_overtaken |= !has_marks && is_open;
-        earlier.is_replaced = has_marks || earlier.level.keep_mark().is_none();
+        earlier.is_replaced = has_marks || !is_marked;
         earlier.has_seen_result |= !has_marks;
     }
 
     /// Lists the reasons why an attempt without a saved result may no longer block its key.
-    fn excuses_for_doubt(&self, attempt: &Attempt, has_marks: bool) -> [(Excuse, bool); 6] {
+    fn excuses_for_doubt(&self, attempt: &Attempt) -> [(Excuse, bool); 5] {
         let decisions = [Command::ForgetDoubt, Command::Resolve];
         let is_cut_off = self.is_cut_off(attempt);
         let end = if is_cut_off {
@@ -149,7 +148,6 @@ impl Judge {
         let keep = attempt.level.keep_mark().unwrap_or_default();
 
         [
-            (Excuse::NoMark, !has_marks || attempt.was_overtaken),
             (Excuse::Definite, self.is_definite(attempt)),
             (
                 Excuse::Determined,

@@ -96,21 +96,6 @@ impl Judge {
         self.locks.live.len() == 1 && !self.locks.needed.keys().any(is_locked)
     }
 
-    /// Returns whether `call`, or any work for it, hasn't ended or has only just done so.
-    pub(super) fn is_busy(&self, call: Call) -> bool {
-        let is_recent = self
-            .call(call)
-            .finished
-            .is_some_and(|end| age() < end + LATE_SAVE);
-        let works_for_call = |(_, kind): &(_, Kind)| match kind {
-            Kind::Work(Some(it)) | Kind::Caller(it) | Kind::Function(it) => {
-                self.lineage(*it).any(|it| it == call)
-            }
-            Kind::Work(None) | Kind::Key(_) => false,
-        };
-        is_recent || self.locks.live.values().any(works_for_call)
-    }
-
     fn note_need(&mut self, kind: &Kind) {
         let call = match kind {
             Kind::Work(None) => return,

@@ -6,8 +6,8 @@
 -- KEYS[2]  its last fencing token
 -- KEYS[3]  its reservation
 -- KEYS[4]  its saved result, if the call is idempotent
--- KEYS[5]  the lock of the mark's key, if the call must create a mark
--- KEYS[6]  the mark
+-- KEYS[5]  the mark, if the call must create one or asks whether there is one
+-- KEYS[6]  the lock of the mark's key, if the call must create a mark
 -- ARGV[1]  our value: token and owner
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[3]  1 if a fencing token is needed, else 0
@@ -20,6 +20,7 @@
 -- - {2, result, 0} if there is a saved result. A result over 8 KiB is replaced by its length.
 -- - 1 or {1, fencing token or '', 0} if the lock was acquired.
 -- - 3 or {3, fencing token or '', 0} if the mark was also created.
+-- - 4 or {4, fencing token or '', 0} if the call only asked for the mark, and there is none.
 -- - {0, blocker, remaining, 0, 0} otherwise. `blocker` describes who is blocking us, and
 --   `remaining` is for how many more milliseconds, or -1 if the key contains something other than a
 --   lock.
@@ -31,7 +32,10 @@ end
 
 -- This function uses `pcall`, because an error must not abort the script once the lock is set.
 local function granted()
-  local set = KEYS[6] and redis.pcall('PTTL', KEYS[5]) == -2 and redis.pcall('SET', KEYS[6], ARGV[6], 'NX', 'PX', ARGV[7])
+  if not KEYS[6] then
+    return KEYS[5] and redis.pcall('PTTL', KEYS[5]) == -2 and 4 or 1
+  end
+  local set = redis.pcall('PTTL', KEYS[6]) == -2 and redis.pcall('SET', KEYS[5], ARGV[6], 'NX', 'PX', ARGV[7])
   return set and set.ok and 3 or 1
 end
 

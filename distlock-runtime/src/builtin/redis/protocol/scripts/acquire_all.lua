@@ -5,6 +5,7 @@
 -- KEYS[n+1..2n]  their last fencing tokens, if a token is needed
 -- then n         their reservations, if the mode is shared or ARGV[5] isn't 0
 -- then n         their queues, if the mode is shared
+-- then one       the mark, if the call asks whether there is one
 -- then one       the saved result, if the call is idempotent
 -- ARGV[1]        the ttl in milliseconds
 -- ARGV[2]        1 if a fencing token is needed, else 0
@@ -13,21 +14,23 @@
 --                keys
 -- ARGV[5]        the longest pause before our next attempt in milliseconds, or 0 to make no
 --                reservation
--- ARGV[6]        1 if the last key is a result, else 0
+-- ARGV[6]        1 if the last key is a result, 2 if a mark precedes that key, else 0
 -- ARGV[7..n+6]   our values: token and owner
 --
 -- Returns:
 -- - {2, result, 0} if there is a saved result. A result over 8 KiB is replaced by its length.
 -- - 1 or {1, fencing token or '', 0} if the locks were acquired.
+-- - 4 or {4, fencing token or '', 0} if the call also asked for the mark, and there is none.
 -- - {0, blocker, remaining, index, 0} otherwise. `blocker` describes who is blocking us, and
 --   `remaining` is for how many more milliseconds, or -1 if the key contains something other than a
 --   lock. `blocker` is '' if there is no holder to name. `index` is the zero-based index of the
 --   unavailable lock.
 
-local result = ARGV[6] == '1' and redis.call('GET', table.remove(KEYS))
+local result = ARGV[6] ~= '0' and redis.call('GET', table.remove(KEYS))
 if result then
   return {2, #result > 8192 and #result or result, 0}
 end
+local granted = ARGV[6] == '2' and redis.pcall('PTTL', table.remove(KEYS)) == -2 and 4 or 1
 local n, ttl, fenced, kind, pause = #ARGV - 6, tonumber(ARGV[1]), ARGV[2] == '1', ARGV[4], ARGV[5]
 local is_bare = kind == 'bare'
 if is_bare then
@@ -40,7 +43,7 @@ if #KEYS == n and kind == '' and redis.pcall('EXISTS', unpack(KEYS)) == 0 then
   for i = 1, n do
     redis.call('SET', KEYS[i], ARGV[i + 6], 'PX', ARGV[1])
   end
-  return 1
+  return granted
 end
 
 -- include fence
@@ -124,4 +127,4 @@ for i = 1, n do
     minted = mint(KEYS[n + i], fence)
   end
 end
-return {1, minted, 0}
+return {granted, minted, 0}
