@@ -50,7 +50,7 @@ pub(crate) use self::mistakes::{
     polled_after_its_end, prefix_is_empty, runtime_ended, unknown_variable,
 };
 #[cfg(feature = "idempotent")]
-pub(crate) use self::replays::{dropped_member, ignored_marks, missing_name, shared_name};
+pub(crate) use self::replays::{dropped_member, missing_name, shared_name};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::retries::RetryLog;
 pub(crate) use self::revocation::revoked;

@@ -39,21 +39,6 @@ pub(crate) fn missing_name(name: &str) {
     }
 }
 
-/// Warns that the functions `marked` and `unmarked` use the same keys, which `class` describes.
-/// `marked` can leave a key in doubt, but `unmarked` doesn't check for that, and could repeat the
-/// work.
-pub(crate) fn ignored_marks(class: &str, marked: &str, unmarked: &str) {
-    if LOGGED.is_new(&["marks", class, marked, unmarked]) {
-        warn!(
-            target: "distlock",
-            keys = class,
-            "`{unmarked}` uses the same keys as `{marked}` but doesn't check whether they are in \
-             doubt, so it may repeat interrupted work; use `#[once]` or `at_most_once` on both \
-             functions"
-        );
-    }
-}
-
 /// Warns that a field of the saved result was ignored during deserialization.
 pub(crate) fn dropped_member(function: Option<&str>, result_type: Option<&str>, member: &str) {
     let [path, result_type] = [function, result_type].map(Option::unwrap_or_default);

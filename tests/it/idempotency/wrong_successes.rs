@@ -1,6 +1,6 @@
 //! Tests the warnings about idempotent calls that succeed, but probably return the wrong result.
 
-use distlock::{LockError, LockManager, distributed_lock, once};
+use distlock::{LockError, LockManager, once};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -45,32 +45,6 @@ async fn a_duplicate_name_option_logs_one_warning_even_across_processes() {
     }
     assert_eq!(warnings("::refund` have the same `name`").len(), 1);
     assert_eq!(warnings("::elsewhere` have the same `name`").len(), 1);
-}
-
-#[tokio::test]
-async fn sharing_keys_between_idempotent_and_at_most_once_functions_warns_once() {
-    #[once(key = "invoice:<id>", idempotent = "24h")]
-    async fn marked(id: u64) -> Result<(), LockError> {
-        Ok(())
-    }
-    #[distributed_lock(key = "invoice:<number>", idempotent = "24h")]
-    async fn by_an_admin(number: u64) -> Result<(), LockError> {
-        Ok(())
-    }
-    #[distributed_lock(key = "mail:<id>", idempotent = "24h")]
-    async fn on_other_keys(id: u64) -> Result<(), LockError> {
-        Ok(())
-    }
-
-    capture_logs();
-    let locks = LockManager::in_memory();
-    for id in [1, 3] {
-        locks.scope(by_an_admin(id)).await.unwrap();
-        locks.scope(marked(id + 1)).await.unwrap();
-        locks.scope(on_other_keys(id)).await.unwrap();
-    }
-    assert_eq!(warnings("::by_an_admin` uses the same keys as").len(), 1);
-    assert_eq!(warnings("::on_other_keys`"), [""; 0]);
 }
 
 #[tokio::test]
