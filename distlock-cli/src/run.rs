@@ -308,10 +308,12 @@ impl Invocation<'_> {
         }
     }
 
-    /// Warns if the command is about to run although its key is in doubt.
+    /// Warns if the command is about to run although its key is in doubt. With `--idempotent`, it
+    /// wouldn't have come this far.
     async fn warn_if_in_doubt(&self) {
         let Invocation { locks, run, .. } = self;
-        if run.at_most_once || run.read || run.permits.is_some() || !saves_results(locks) {
+        let is_shared = run.read || run.permits.is_some();
+        if run.idempotent.is_some() || is_shared || !saves_results(locks) {
             return;
         }
 
@@ -321,7 +323,7 @@ impl Invocation<'_> {
         if let Ok(Ok(Some(_))) = doubt.await {
             note(&format!(
                 "warning: `{}` is in doubt, so this run may repeat work that was already done; to \
-                 prevent that, pass `--idempotent` and `--at-most-once` on every run",
+                 prevent that, pass `--idempotent` on every run",
                 quoted(&run.key)
             ));
         }

@@ -751,7 +751,9 @@ async fn a_wrapper_cannot_skip_safety_checks_by_claiming_to_be_standalone(cx: &C
     assert!(text.contains("`Store::capabilities`"), "{text}");
     assert!(text.contains("`Store::replace_result`"), "{text}");
     assert!(!error.is_transient(), "{text}");
-    assert!(mark(cx).await.is_null());
+
+    // The refused call may leave a cleared marker, which doesn't put the key in doubt.
+    assert_eq!(cx.other.doubt("k").await.unwrap(), None);
 }
 
 async fn retrying_an_in_doubt_key_with_a_different_fingerprint_is_rejected(_: &Context) {
