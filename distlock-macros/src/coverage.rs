@@ -147,7 +147,8 @@ fn is_legal(attributes: &[&[&str]]) -> bool {
             words.extend((!words.contains("keys")).then_some("key"));
 
             let mut arguments: String = words.into_iter().filter_map(argument).collect();
-            arguments.push_str("allow(parameter_is_ignored, retry_overrides_wait)");
+            arguments
+                .push_str("allow(parameter_is_ignored, retry_overrides_wait, first_key_may_vary)");
             let expanded = attribute(kind, arguments.parse().unwrap(), function.parse().unwrap());
             !expanded.to_string().contains("compile_error")
         })

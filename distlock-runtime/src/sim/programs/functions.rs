@@ -108,7 +108,9 @@ macro_rules! arguments {
         function! {
             $head
             [$($done)* #[$kind(
-                $($argument)* allow(parameter_is_ignored, retry_overrides_wait), crate = facade
+                $($argument)*
+                allow(parameter_is_ignored, retry_overrides_wait, first_key_may_vary),
+                crate = facade
             )]]
             $($rest)*
         }
