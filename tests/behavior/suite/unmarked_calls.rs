@@ -113,6 +113,10 @@ async fn a_nested_call_is_rejected_but_a_plain_lock_still_runs(cx: &Context) {
         .await;
     }
 
+    // An outer call only learns about the mark of the key that it saves its own result under.
+    let nested = pay(cx.other.lock("k"), must_not_run());
+    assert_in_doubt(pay(cx.other.lock_all(["batch", "k"]).wait(LONG), nested).await);
+
     // An attempt's own mark doesn't concern a nested call that saves its result elsewhere.
     let nested = pay(cx.locks.lock_all(["label", "order"]), returns(2));
     assert_eq!(charge(cx.locks.lock("order"), nested).await.unwrap(), 2);

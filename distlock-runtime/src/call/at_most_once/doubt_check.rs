@@ -47,9 +47,12 @@ impl DoubtCheck {
             return None;
         }
 
-        // A nested call acquires the keys that it adds with a separate request.
-        let acquired_with = lease.root_of(request.result_key()?).request();
-        if acquired_with.is_unmarked.load(Ordering::Relaxed) {
+        // A nested call acquires the keys that it adds with a separate request. If an outer call
+        // holds the key instead, that call has asked about the key of its own result.
+        let key = request.result_key()?;
+        let acquired_with = lease.root_of(key).request();
+        let is_about_key = acquired_with.result_key() == Some(key);
+        if is_about_key && acquired_with.is_unmarked.load(Ordering::Relaxed) {
             engine.end_failure_streak(request.keys.first());
             return None;
         }
