@@ -61,10 +61,13 @@ fn the_lease_of_an_exclusive_lock_or_a_reader_is_shortened_too() {
     for mode in [Mode::Write, Mode::Read] {
         scenario(async |locks, store| {
             let lock = locks.lock("k").mode(mode).min_hold(ms(3_600_000));
-            lock.run(work(ms(100))).await.unwrap();
+            let body = async { Ok::<_, LockError>(innermost().unwrap()) };
+            let lease = lock.run(body).await.unwrap();
 
-            assert_eq!(time_left(&store).await, Some(ms(3_600_900)), "{mode:?}");
+            let left = time_left(&store).await.unwrap();
+            assert!((ms(3_600_000)..ms(3_640_000)).contains(&left), "{left:?}");
             assert_released_at(&store, ms(3_600_000)).await;
+            assert!(lease.has_ended(), "the lease was reported as lost");
         });
     }
 }

@@ -14,15 +14,19 @@ use crate::Release;
 use crate::base::task;
 use crate::lease::{Lease, MinHold, shorten};
 
-/// How long the shorter lease lasts beyond `min_hold`, so that the release normally comes first.
-const MARGIN: Duration = Duration::from_secs(1);
+/// Returns how long the shorter lease lasts beyond the `rest` of `min_hold`, so that the release
+/// normally comes first. That has to be more than the 1% that a lease gives up for clock drift.
+fn margin(rest: Duration) -> Duration {
+    (rest / 99 + Duration::from_millis(500)).max(Duration::from_secs(1))
+}
 
 impl LockGuard {
     /// Seals the lease if only `min_hold` delays its release, and the lease would become shorter.
     pub(super) fn seal_for_shortening(&self) -> Option<MinHold> {
         // Nothing renews the lease afterwards, so it must already last beyond `min_hold`, in case
         // the request fails.
-        let longest = self.lease.remaining().checked_sub(MARGIN)?;
+        let remaining = self.lease.remaining();
+        let longest = remaining.checked_sub(margin(remaining))?;
         self.lease.seal_for_min_hold(longest)
     }
 
@@ -30,7 +34,8 @@ impl LockGuard {
     /// in the store. A failure of that request doesn't affect the call.
     pub(super) async fn shorten(&mut self, min_hold: MinHold, how: Release) {
         let engine = self.call.engine.clone();
-        let (acquisition, ttl) = (self.acquisition(), min_hold.remaining() + MARGIN);
+        let rest = min_hold.remaining();
+        let (acquisition, ttl) = (self.acquisition(), rest + margin(rest));
         let timeout = self.release_timeout(self.lease.remaining());
         engine.watchdog.expire_after(&self.lease, ttl);
 
