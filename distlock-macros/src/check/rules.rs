@@ -11,6 +11,7 @@ mod transactions;
 mod recurring;
 mod key_order;
 mod fresh_values;
+mod managers;
 mod waiting;
 
 use proc_macro2::{Ident, Span};
@@ -36,6 +37,7 @@ const OF_RESULTS: &[(&str, Find)] = &[
     ("first_key_may_vary", key_order::unordered_list),
     ("key_is_unordered", key_order::unordered_parameter),
     ("key_differs_in_each_call", fresh_values::in_keys),
+    ("manager_is_missing", managers::missing),
 ];
 
 /// The rules for any attribute.

@@ -17,6 +17,7 @@ use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::events::JobLog;
+use crate::manager::scope::Scope;
 use crate::{Lease, LockManager};
 
 /// The jobs whose futures are still running, by key. A key can have several entries if several lock
@@ -59,7 +60,7 @@ impl LockManager {
         F: Future<Output: Send> + Send + 'static, // Instead of `&self`, use `self: Arc<Self>`.
     {
         let mut starting = Some(self.engine.jobs.starting.subscribe());
-        let mut job = Box::pin(self.scope(job));
+        let mut job = Box::pin(Scope::of_job(self.clone()).around(job));
 
         // The first poll registers the job. Leave that poll to the new task, so that the job
         // doesn't see the caller's locks or task-local values.

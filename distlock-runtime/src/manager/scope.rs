@@ -29,7 +29,32 @@ fn latest() -> Option<&'static Installed> {
 }
 
 tokio::task_local! {
-    static SCOPED: LockManager;
+    static SCOPED: Scope;
+}
+
+/// The lock manager that a task has in scope.
+#[derive(Clone)]
+pub(crate) struct Scope {
+    manager: LockManager,
+    /// Whether the application has chosen it for the calls inside. `spawn_job` only supplies a
+    /// default, like an installed lock manager.
+    is_chosen: bool,
+}
+
+impl Scope {
+    /// Returns the default for the calls in a job that `manager` has spawned.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn of_job(manager: LockManager) -> Scope {
+        Scope {
+            manager,
+            is_chosen: false,
+        }
+    }
+
+    pub(crate) fn around<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        record_use_of_scope();
+        SCOPED.scope(self, future)
+    }
 }
 
 /// A hook that lets a test utility inspect or replace the lock manager of each call.
@@ -68,20 +93,23 @@ pub(crate) fn install(manager: &LockManager) -> Result<(), LockError> {
 }
 
 pub(crate) fn scope<F: Future>(manager: LockManager, future: F) -> impl Future<Output = F::Output> {
-    record_use_of_scope();
-    SCOPED.scope(manager, future)
+    let scope = Scope {
+        manager,
+        is_chosen: true,
+    };
+    scope.around(future)
 }
 
-/// Runs `work` with `manager` in scope. If `manager` is `None`, just runs `work`.
-pub(crate) fn sync_scope<T>(manager: Option<LockManager>, work: impl FnOnce() -> T) -> T {
-    match manager {
-        Some(manager) => SCOPED.sync_scope(manager, work),
+/// Runs `work` in `scope`. If `scope` is `None`, just runs `work`.
+pub(crate) fn sync_scope<T>(scope: Option<Scope>, work: impl FnOnce() -> T) -> T {
+    match scope {
+        Some(scope) => SCOPED.sync_scope(scope, work),
         None => work(),
     }
 }
 
-/// Returns the lock manager in scope.
-pub(crate) fn scoped() -> Option<LockManager> {
+/// Returns the task's scope.
+pub(crate) fn scoped() -> Option<Scope> {
     SCOPED.try_with(Clone::clone).ok()
 }
 
@@ -92,37 +120,38 @@ pub(crate) fn engine_for(
 ) -> Result<Arc<Engine>, LockError> {
     let engine = match named {
         Some(named) => named.engine,
-        None => match scoped() {
-            // A test utility such as `TestStore::crash` put this lock manager in scope. That scope
-            // wouldn't exist in production, so prefer the lock manager of the enclosing locked
-            // function, as we would there.
-            Some(scoped) if is_of_test_tool(&scoped) => of_caller().unwrap_or(scoped.engine),
-            Some(scoped) => scoped.engine,
-            None => installed_or_of_caller(saves_result)?,
-        },
+        None => unnamed_engine(saves_result)?,
     };
     Ok(intercepted(engine))
 }
 
-/// Returns the engine for a function that has neither a `manager` argument nor a scope.
-fn installed_or_of_caller(saves_result: bool) -> Result<Arc<Engine>, LockError> {
-    let Some(installed) = latest() else {
-        return of_caller().ok_or(LockError::NotInstalled);
+fn unnamed_engine(saves_result: bool) -> Result<Arc<Engine>, LockError> {
+    let default = match (scoped(), latest()) {
+        // A test utility such as `TestStore::crash` put this lock manager in scope. That scope
+        // wouldn't exist in production, so prefer the lock manager of the enclosing locked
+        // function, as we would there.
+        (Some(scope), _) if is_of_test_tool(&scope.manager) => {
+            return Ok(of_caller().unwrap_or(scope.manager.engine));
+        }
+        (Some(scope), _) if scope.is_chosen => return Ok(scope.manager.engine),
+        (Some(scope), _) => scope.manager.engine,
+        (None, Some(installed)) => installed.manager.engine.clone(),
+        (None, None) => return of_caller().ok_or(LockError::NotInstalled),
     };
 
-    let engine = &installed.manager.engine;
-    let is_foreign = |lease: &Lease| lease.request().engine != engine.number;
+    let is_foreign = |lease: &Lease| lease.request().engine != default.number;
     if saves_result && leases().iter().any(is_foreign) {
         return Err(invalid(
             "manager",
-            "this function would save its result with the installed lock manager, but its caller \
-             holds a lock of another lock manager, so two tenants could share one result. Choose \
-             one with `manager = ..` on this function, or with `LockManager::scope` around the \
-             call. Results that were saved earlier are only found with the installed lock manager",
+            "this function would save its result with the default lock manager (the installed \
+             one, or the one that spawned its job), but its caller holds a lock of another lock \
+             manager, so two tenants could share one result. Choose one with `manager = ..` on \
+             this function, or with `LockManager::scope` around the call. Results that were saved \
+             earlier are only found with the default lock manager",
         ));
     }
 
-    Ok(engine.clone())
+    Ok(default)
 }
 
 /// Returns the engine of the innermost locked function of this task.

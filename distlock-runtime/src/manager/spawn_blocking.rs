@@ -85,7 +85,7 @@ impl Lease {
 
         // Box `work`, so that each closure that wraps it doesn't copy it onto the stack.
         let work = Box::new(work);
-        let manager = scope::scoped();
+        let scope = scope::scoped();
         let locked = move || {
             // The lock may have been lost while the closure waited for a thread.
             lease.ensure_held()?;
@@ -93,7 +93,7 @@ impl Lease {
                 own.ok_or_else(|| lease.lost_error(LostReason::Released))?,
                 outer,
             );
-            Ok(locks.in_scope(|| scope::sync_scope(manager, || span.in_scope(work))))
+            Ok(locks.in_scope(|| scope::sync_scope(scope, || span.in_scope(work))))
         };
 
         // If the job can't run, `sender` is dropped and the future returns `ShuttingDown`.

@@ -54,6 +54,8 @@ async fn bill_tenant(installed: &LockManager, customer: &'static str) {
         order().run(installed.scope(invoice(3))).await,
         order().run(print(async { Ok("plain".into()) })).await,
         print(invoice(4)).await,
+        installed.spawn_job(order().run(invoice(1))).await.unwrap(),
+        tenant.spawn_job(order().run(invoice(5))).await.unwrap(),
     ];
 
     let describe = |outcome| match outcome {
@@ -72,7 +74,7 @@ async fn a_result_is_shared_between_tenants_only_if_the_program_says_so() {
     for customer in ["a", "b"] {
         assert_eq!(
             child.event(customer).await,
-            format!("{refused} {customer}-1 {customer}-2 a-3 plain a-4")
+            format!("{refused} {customer}-1 {customer}-2 a-3 plain a-4 needs-manager {customer}-5")
         );
     }
 }

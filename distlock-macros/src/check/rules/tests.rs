@@ -178,6 +178,12 @@ const WRONG: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "manager_is_missing",
+        &[
+            r#"#[lock(key = a, I)] #[distributed_lock(key = a, manager = t)] fn pay(t: M, a: &str) {}"#,
+        ],
+    ),
+    (
         "first_key_may_vary",
         &[
             "#[once(keys = &ids, I)] fn reserve(ids: HashSet<u64>) {}",

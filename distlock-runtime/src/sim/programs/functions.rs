@@ -109,7 +109,9 @@ macro_rules! arguments {
             $head
             [$($done)* #[$kind(
                 $($argument)*
-                allow(parameter_is_ignored, retry_overrides_wait, first_key_may_vary),
+                allow(
+                    parameter_is_ignored, retry_overrides_wait, first_key_may_vary, manager_is_missing
+                ),
                 crate = facade
             )]]
             $($rest)*
