@@ -44,6 +44,7 @@ const CONTAINERS: &[&str] = &[
 const INCIDENTAL: &[&str] = &[
     "api_key",
     "api_url",
+    "attempt",
     "base_url",
     "database_url",
     "debug",

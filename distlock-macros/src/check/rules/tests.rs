@@ -10,6 +10,7 @@ use crate::kind::Kind;
 
 /// Ordinary, correct functions, which must compile without any confirmation.
 const ORDINARY: &[&str] = &[
+    r#"#[lock(key = "export:<id>", I)] fn export(id: u64, attempt: u32) { log(attempt) }"#,
     // Handlers
     r#"#[lock(key = "order:<id>", I)] fn ship(State(app): State<App>, Path(id): Path<u64>) {}"#,
     r#"#[lock(key = "order:<id>", I)] fn ship(State(url): State<String>, id: Path<u64>) {}"#,

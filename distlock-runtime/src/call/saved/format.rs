@@ -376,8 +376,15 @@ impl SavedCall<'_> {
             }
         }
 
+        let has_only_one = self.0.contains_key("fingerprint") != identity.fingerprint.is_some();
         Ok(Some(match (unmatched, request.site) {
             (Some(name), _) => other_parameter(&name),
+            _ if has_only_one => {
+                "only one of the two requests has a fingerprint, so they can't be compared. If you \
+                 have just added or removed it, this may be a retry of the same work, so check \
+                 before you repeat the work under a new key"
+                    .to_owned()
+            }
             (None, None) => "that request had a different fingerprint".to_owned(),
             (None, Some(_)) => {
                 "that request had a different fingerprint; only remove a value from the \

@@ -60,7 +60,10 @@ async fn a_new_fingerprint_rejects_earlier_calls_until_their_results_expire_but_
     let (_, locks, _) = start().await;
     locks.scope(confirmed(1, 500)).await.unwrap();
     assert_eq!(locks.scope(skipping(1, 900)).await.unwrap(), 500);
-    assert!(is_other_request(&locks.scope(comparing(1, 500)).await));
+    let retry = locks.scope(comparing(1, 500)).await;
+    assert!(is_other_request(&retry));
+    let advice = retry.unwrap_err().to_string();
+    assert!(advice.contains("a retry of the same work"), "{advice}");
 
     // During the deployment, the old version doesn't repeat the new version's work either.
     locks.scope(comparing(2, 500)).await.unwrap();

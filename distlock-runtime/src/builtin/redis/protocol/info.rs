@@ -144,11 +144,12 @@ impl Info<'_> {
              evict held locks, saved results and records of started attempts, and work can run \
              twice"
         );
-        let fix = "if this server is a cache, or your provider doesn't allow another policy, give \
-            distlock a separate server (saved results stay behind). Otherwise, run `CONFIG SET \
-            maxmemory-policy noeviction` and `CONFIG REWRITE` on every server, including \
-            replicas, or set that policy in your provider's console, which makes every client's \
-            writes fail while the memory is full";
+        let fix = "run `CONFIG SET maxmemory-policy noeviction` and `CONFIG REWRITE` on every \
+            server, including replicas, or set that policy in your provider's console. Every \
+            client's writes then fail while the memory is full. If this server is a cache, or your \
+            provider doesn't allow that policy, give distlock a separate server instead. That \
+            server starts empty, so finished and in-doubt work can run again there. Before you \
+            switch, stop the old processes and resolve the keys in doubt";
         Some(Hazard::new(ServerCheck::Eviction, found, fix))
     }
 
