@@ -323,10 +323,9 @@ impl LockRequest {
     /// inside a function that holds the same key.
     ///
     /// When a call finishes early, it shortens its lease with one more request. If the process then
-    /// exits, the lock expires about a second after `min_hold`, or 1% after it if that is longer.
-    /// The same goes for a guard that you [`release`](LockGuard::release). If the process exits
-    /// during the work, or after dropping the call or guard, the lock stays held for up to a whole
-    /// `ttl`.
+    /// exits, the lock expires about a second after `min_hold`. The same goes for a guard that you
+    /// [`release`](LockGuard::release). If the process exits during the work, or after dropping the
+    /// call or guard, the lock stays held for up to a whole `ttl`.
     ///
     /// A [shutdown](crate::LockManager::shutdown) neither waits for `min_hold` nor cuts it short.
     /// The lock stays in the store, and expires when the time is up. On etcd, ZooKeeper and

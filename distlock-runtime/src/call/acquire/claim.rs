@@ -130,7 +130,8 @@ impl Claim {
             }
 
             match (
-                self.send_acquisition(permit, timeout, next_try).await,
+                self.send_acquisition(permit, &timeout, next_try.as_ref())
+                    .await,
                 pending,
             ) {
                 // The refusal may be due to a lock that this process is still releasing, so retry
@@ -150,7 +151,8 @@ impl Claim {
                     if request.keys.len() == 1 {
                         self.replace(Acquisition::new(request));
                     }
-                    self.send_acquisition(permit, timeout, next_try).await
+                    self.send_acquisition(permit, &timeout, next_try.as_ref())
+                        .await
                 }
                 (answer, _) => answer,
             }
@@ -189,11 +191,13 @@ impl Claim {
     }
 
     /// Sends one request, and updates `is_unsettled` from its reply.
+    ///
+    /// The durations are borrowed, because every locked function's future would store them twice.
     async fn send_acquisition(
         &mut self,
         permit: &Permit,
-        timeout: Duration,
-        next_try: Option<Duration>,
+        timeout: &Duration,
+        next_try: Option<&Duration>,
     ) -> Result<Lease, Refused> {
         // Set the flag before sending the request, because this future may be dropped at the
         // `.await`.
@@ -208,9 +212,9 @@ impl Claim {
         // The store may grant the lock immediately, so the lease is measured from before the
         // request is sent.
         let sent = Time::now();
-        let mut locks = self.acquisition.locks(timeout);
+        let mut locks = self.acquisition.locks(*timeout);
         for lock in &mut *locks {
-            lock.next_try = next_try;
+            lock.next_try = next_try.copied();
             lock.expects_refusal = self.expects_refusal;
             lock.mark = mark.as_ref();
             lock.mark_query = query.as_deref().filter(|_| lock.idempotent);

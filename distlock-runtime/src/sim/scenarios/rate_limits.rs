@@ -64,8 +64,7 @@ fn the_lease_of_an_exclusive_lock_or_a_reader_is_shortened_too() {
             let body = async { Ok::<_, LockError>(innermost().unwrap()) };
             let lease = lock.run(body).await.unwrap();
 
-            let left = time_left(&store).await.unwrap();
-            assert!((ms(3_600_000)..ms(3_640_000)).contains(&left), "{left:?}");
+            assert_eq!(time_left(&store).await, Some(ms(3_601_000)), "{mode:?}");
             assert_released_at(&store, ms(3_600_000)).await;
             assert!(lease.has_ended(), "the lease was reported as lost");
         });

@@ -14,19 +14,15 @@ use crate::Release;
 use crate::base::task;
 use crate::lease::{Lease, MinHold, shorten};
 
-/// Returns how long the shorter lease lasts beyond the `rest` of `min_hold`, so that the release
-/// normally comes first. That has to be more than the 1% that a lease gives up for clock drift.
-fn margin(rest: Duration) -> Duration {
-    (rest / 99 + Duration::from_millis(500)).max(Duration::from_secs(1))
-}
+/// How long the shorter lease lasts beyond `min_hold`, so that the release normally comes first.
+const MARGIN: Duration = Duration::from_secs(1);
 
 impl LockGuard {
     /// Seals the lease if only `min_hold` delays its release, and the lease would become shorter.
     pub(super) fn seal_for_shortening(&self) -> Option<MinHold> {
         // Nothing renews the lease afterwards, so it must already last beyond `min_hold`, in case
         // the request fails.
-        let remaining = self.lease.remaining();
-        let longest = remaining.checked_sub(margin(remaining))?;
+        let longest = self.lease.remaining().checked_sub(MARGIN)?;
         self.lease.seal_for_min_hold(longest)
     }
 
@@ -34,10 +30,15 @@ impl LockGuard {
     /// in the store. A failure of that request doesn't affect the call.
     pub(super) async fn shorten(&mut self, min_hold: MinHold, how: Release) {
         let engine = self.call.engine.clone();
-        let rest = min_hold.remaining();
-        let (acquisition, ttl) = (self.acquisition(), rest + margin(rest));
+        let (acquisition, ttl) = (self.acquisition(), min_hold.remaining() + MARGIN);
         let timeout = self.release_timeout(self.lease.remaining());
         engine.watchdog.expire_after(&self.lease, ttl);
+
+        // In a long `min_hold`, the allowance for clock drift uses up the margin. Nothing runs under
+        // the lease any more, so end it now, before it expires and is reported as lost.
+        if self.lease.remaining() < min_hold.remaining() + MARGIN / 2 {
+            let _ = self.lease.end();
+        }
 
         // Leave an empty guard behind, so that dropping it doesn't end the lease early.
         self.lease.request().context.leave_caller();
