@@ -165,7 +165,7 @@ mod tests {
                 "ZooKeeper at a:1,b:2181 /shop/locks 90s",
             ),
             ("zookeeper://a?prefix=shop:", "a:2181 /shop: "),
-            ("zookeeper://a/x?prefix=y", "remove one"),
+            ("zookeeper://a/x?prefix=y", "remove the one that"),
             ("zookeeper://a/x//y", "the ZooKeeper path"),
             ("zookeeper://a/..", "the ZooKeeper path"),
             ("zookeeper://a/x,b/x", "after the last server"),
