@@ -196,7 +196,7 @@ async fn fill_histories(locks: &LockManager, jobs: usize, period: Duration) {
     let save = async |job| {
         let request = locks
             .lock(format!("job:{job}@status"))
-            .idempotent(seconds(3_600)).name("work");
+            .idempotent(seconds(3_600));
         let state = async { Ok::<_, LockError>(state.clone()) };
         request.name("distlock job").run(state).await.unwrap();
     };

@@ -76,7 +76,13 @@ impl Contender {
         match self {
             Contender::Plain(locks) => locks.lock(key).run(work).await.unwrap(),
             Contender::Idempotent(locks) => {
-                locks.lock(key).idempotent(LONG).name("work").run(work).await.unwrap();
+                locks
+                    .lock(key)
+                    .idempotent(LONG)
+                    .name("work")
+                    .run(work)
+                    .await
+                    .unwrap();
             }
             Contender::Floor(_) => unreachable!("it has threads of its own"),
             Contender::AsyncFloor(floor) => floor.clone().call_async().await,

@@ -70,7 +70,7 @@ impl Probe {
         lease.ensure_held()?;
         assert_eq!(
             self.token(lease.key()).await.as_deref(),
-            Some(lock_token(&lease)),
+            Some(lock_token(lease)),
             "{lease:?}"
         );
         Ok(lease.key().to_owned())

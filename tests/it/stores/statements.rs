@@ -77,12 +77,8 @@ async fn calls(locks: &LockManager, kind: Kind, wait: Duration) -> Result<(), Lo
             Kind::Plain => request.run(work).await?,
             Kind::Idempotent => request.idempotent(FOREVER).name("work").run(work).await?,
             Kind::AtMostOnce => {
-                request
-                    .idempotent(FOREVER)
-                    .name("work")
-                    .at_most_once()
-                    .run(work)
-                    .await?
+                let request = request.idempotent(FOREVER).name("work");
+                request.at_most_once().run(work).await?;
             }
         }
     }

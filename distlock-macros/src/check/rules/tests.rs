@@ -180,9 +180,7 @@ const WRONG: &[(&str, &[&str])] = &[
     ),
     (
         "manager_is_missing",
-        &[
-            r#"#[lock(key = a, I)] #[distributed_lock(key = a, manager = t)] fn pay(t: M, a: &str) {}"#,
-        ],
+        &["#[lock(key = a, I)] #[distributed_lock(key = a, manager = t)] fn pay(t: M, a: &str) {}"],
     ),
     (
         "first_key_may_vary",

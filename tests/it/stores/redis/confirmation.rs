@@ -145,16 +145,24 @@ async fn a_replica_that_joins_later_confirms_marks() {
 
 #[tokio::test]
 async fn a_replica_in_a_full_sync_and_a_backup_tool_are_not_awaited() {
-    // The sync never begins, so both stay connected without confirming anything.
     let options = Server::options().directive("repl-diskless-sync-delay", "100000");
     let primary = options.start().await;
+
+    // The tool's old command starts a sync immediately, which would include a waiting replica.
+    let mut tool = std::net::TcpStream::connect(primary.address()).unwrap();
+    std::io::Write::write_all(&mut tool, b"SYNC\r\n").unwrap();
+    eventually("the tool's snapshot", async || {
+        let info = primary.info("replication").await.unwrap();
+        info.contains("state=online")
+    })
+    .await;
+
+    // The replica's sync never begins, so both stay connected without confirming anything.
     let address = primary.address().replace(':', " ");
     let _syncing = Server::options()
         .directive("replicaof", &address)
         .start()
         .await;
-    let mut tool = std::net::TcpStream::connect(primary.address()).unwrap();
-    std::io::Write::write_all(&mut tool, b"SYNC\r\n").unwrap();
     eventually("both to connect", async || {
         let info = primary.info("replication").await.unwrap();
         info.contains("connected_slaves:2\r")
