@@ -59,7 +59,14 @@ async fn named_leases(table: &Table, cluster: &Kubernetes) {
     let mut named = role["rules"][0].clone();
     named["verbs"] = json!(["get", "watch", "patch", "delete"]);
     named["resourceNames"] = json!(["held", "paid", "distlock-tokens"]);
-    role["rules"].as_array_mut().unwrap().push(named);
+
+    // An idempotent call also reads its key's mark, which is under `paid%distlock.mark`.
+    let mut mark = named.clone();
+    mark["verbs"] = json!(["get"]);
+    mark["resourceNames"] =
+        json!(["distlock-703a2a85399d410885e9eb161607d58ee06ead1b35057d28181b2e83c1c46fce"]);
+
+    role["rules"].as_array_mut().unwrap().extend([named, mark]);
     cluster.request("PUT", path, Some(role)).await.unwrap();
     let asked = json!({ "namespace": "named", "verb": "get", "name": "held" });
     cluster.until_allowed(asked).await;
