@@ -36,6 +36,8 @@ sentences! {
             hold the lock at the same time unless both are readers.";
         RateLimit: "docs/recipes/shared-locks.md", "distlock holds each permit for at least \
             `min_hold` after the function starts, even if the call fails or is dropped.";
+        ExpiresAfterMinHold: "docs/recipes/shared-locks.md", "the locks and permits of its finished \
+            calls expire about a second after `min_hold`.";
         NoPermitForRecovery: ATTRIBUTE, "`recover` runs under all locks, except for the permits at the bottom.";
         FencingTokensRise: "docs/concepts/fencing-tokens.md", "The token is a number that increases each time \
             the lock is acquired.";

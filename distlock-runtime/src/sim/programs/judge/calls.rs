@@ -168,6 +168,7 @@ impl Judge {
 
         if self.call(call).finished.is_some() {
             self.check_own_result(call, returned);
+            self.check_shortening(call);
         }
         self.check_origin(call, returned.as_ref().ok().copied(), is_replay);
     }

@@ -8,7 +8,7 @@ use super::{Judge, SeenLease};
 use crate::LostReason;
 use crate::sim::programs::Call;
 use crate::sim::search::manual::{Excuse, Promise};
-use crate::sim::{Process, age, here};
+use crate::sim::{APPLICATION, Process, age, here};
 
 /// How long a release may take on a healthy network, and on one that loses messages.
 const GRACE: [Duration; 2] = [Duration::from_millis(450), Duration::from_secs(15)];
@@ -88,6 +88,28 @@ impl Judge {
         let needed = self.locks.needed.entry(key.to_owned()).or_default();
         *needed = (*needed).max(age() + time.mul_f64(1.01));
         age()
+    }
+
+    /// Checks that the lease of a call that has returned doesn't last much longer than its `min_hold`,
+    /// unless other work may still need the lock.
+    pub(super) fn check_shortening(&mut self, call: Call) {
+        let record = self.call(call);
+        let ([level], [seen]) = (&record.function.levels[..], &record.leases[..]) else {
+            return;
+        };
+
+        let has_nested_calls = self.calls.iter().any(|it| it.scope.caller == Some(call));
+        let is_for_call = |kind: &Kind| matches!(kind, Kind::Work(Some(it)) if *it == call);
+        let has_work = self.locks.live.values().any(|(_, kind)| is_for_call(kind));
+        if !level.has("min_hold") || has_nested_calls || has_work {
+            return;
+        }
+
+        let remaining = seen.process.enter(APPLICATION, || seen.lease.remaining());
+        if remaining > level.min_hold + Duration::from_secs(1) {
+            let how = format_args!("{call:?} has returned, but its lease has {remaining:?} left");
+            self.broke(Promise::ExpiresAfterMinHold, how);
+        }
     }
 
     /// Returns whether the calling task is the only activity, and no lock is held.
