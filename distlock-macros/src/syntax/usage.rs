@@ -23,7 +23,7 @@ const METHODS_OF_DATA: &[&str] = &[
 /// The last words of a service's settings, such as `base_url` and `api_key`.
 const SETTINGS: &[&str] = &["endpoint", "key", "secret", "timeout", "token", "url"];
 
-/// One use of a variable.
+/// A way in which code uses a variable: as a whole, through a method, or through a field.
 #[derive(PartialEq)]
 pub(crate) enum Use {
     /// `send(order)`

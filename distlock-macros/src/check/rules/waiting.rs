@@ -19,7 +19,7 @@ pub(super) fn cut_short(Subject { spec, .. }: Subject<'_>) -> Vec<Violation> {
         return Vec::new();
     };
 
-    if is_zero(wait) || outlasts(retry, wait, spec) {
+    if is_zero(wait) || retries_cover(retry, wait, spec) {
         return Vec::new();
     }
     vec![Violation::at(name.span(), MESSAGE)]
@@ -42,7 +42,7 @@ fn is_zero(wait: &Value) -> bool {
 }
 
 /// Returns whether the delays between the retries add up to `wait`, which then ends the call first.
-fn outlasts(retry: &Value, wait: &Value, spec: &Spec) -> bool {
+fn retries_cover(retry: &Value, wait: &Value, spec: &Spec) -> bool {
     let (Value::Count(retries), Value::Millis(wait)) = (retry, wait) else {
         return false;
     };

@@ -18,7 +18,7 @@ use crate::request::Request;
 #[derive(Default)]
 pub(crate) struct Conflicts(RwLock<BTreeMap<(usize, usize), Function>>);
 
-/// One attribute with a `name`.
+/// The path of a function, and the `name` that one of its attributes gives it.
 struct Function {
     path: &'static str,
     name: Cow<'static, str>,
