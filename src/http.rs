@@ -140,7 +140,7 @@ impl IdempotencyLayer {
             scope: Arc::new(scope),
             methods: vec![Method::POST, Method::PATCH],
             is_required: false,
-            keep: Duration::from_secs(24 * 60 * 60),
+            keep: Duration::from_hours(24),
             wait: None,
             max_hold: None,
             on_lost: OnLost::Cancel,

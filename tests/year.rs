@@ -18,7 +18,7 @@ use futures_util::future::try_join_all;
 use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 const ORDERS_A_DAY: u32 = 8;
 
 /// The allowed growth in memory usage. This is enough for a hash table to double in size, but small

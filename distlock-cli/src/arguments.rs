@@ -22,7 +22,7 @@ use crate::escape::printable;
 use crate::failure::BUSY;
 
 /// The longest time for which distlock saves a result.
-pub(crate) const MAX_KEEP: Duration = Duration::from_secs(365 * 86_400);
+pub(crate) const MAX_KEEP: Duration = Duration::from_hours(365 * 24);
 
 const EXIT_CODES: &str = "Examples:
   distlock status                         Find problems that need your attention

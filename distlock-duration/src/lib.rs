@@ -32,7 +32,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     }
 
     if is_one_year(text) {
-        return Ok(Duration::from_secs(365 * 86_400));
+        return Ok(Duration::from_hours(365 * 24));
     }
 
     match text.strip_prefix(['P', 'p']) {

@@ -136,7 +136,7 @@ pub(crate) fn unshared<T: ?Sized>(servers: &Arc<T>) -> &T {
 
 /// How much time [`Fixture::age`] simulates. This is longer than stores retain fencing tokens and
 /// job runs.
-const AGE: Duration = Duration::from_secs(2 * 3_600);
+const AGE: Duration = Duration::from_hours(2);
 
 /// An object on a server, such as a table row or a watch.
 #[derive(Debug)]

@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn the_drill_fails_if_an_order_is_not_charged_exactly_once_with_all_protections_on() {
-        assert!(broken(&[report("all", &[1, 1, 1])]).is_empty());
+        assert_eq!(broken(&[report("all", &[1, 1, 1])]), [""; 0]);
         assert_eq!(broken(&[report("all", &[1, 2, 0])]).len(), 2);
     }
 
@@ -117,7 +117,7 @@ mod tests {
             told[0].starts_with("none: the faults did harm, 1 of 2 orders"),
             "{told:?}"
         );
-        assert!(kept(&[report("all", &[2])]).is_empty());
+        assert_eq!(kept(&[report("all", &[2])]), [""; 0]);
     }
 
     #[test]
@@ -132,7 +132,10 @@ mod tests {
 
     #[test]
     fn the_drill_fails_if_an_unsafe_mode_does_not_produce_the_expected_double_charge() {
-        assert!(broken(&[report("none", &[1, 3]), report("lock", &[1, 2])]).is_empty());
+        assert_eq!(
+            broken(&[report("none", &[1, 3]), report("lock", &[1, 2])]),
+            [""; 0]
+        );
         assert_eq!(
             broken(&[report("none", &[1, 1]), report("lock", &[1, 1])]).len(),
             2

@@ -40,8 +40,8 @@ use std::time::{Duration, SystemTime};
 
 use distlock::LockManager;
 
-const HOUR: Duration = Duration::from_secs(60 * 60);
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const HOUR: Duration = Duration::from_hours(1);
+const DAY: Duration = Duration::from_hours(24);
 
 /// When the fixtures were written, as a duration since the Unix epoch.
 const WRITTEN: Duration = Duration::from_secs(1_798_177_296);

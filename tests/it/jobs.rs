@@ -273,7 +273,7 @@ async fn a_burst_of_triggers_runs_each_job_once() {
     let (runs, mut ran) = unbounded_channel();
     for number in 0..JOBS {
         let runs = runs.clone();
-        let daily = Schedule::every(Duration::from_secs(86_400));
+        let daily = Schedule::every(Duration::from_hours(24));
         let work = move |_| std::future::ready(runs.send(number));
         tokio::spawn(locks.lock(number.to_string()).schedule(daily, work));
     }
@@ -293,7 +293,7 @@ async fn a_burst_of_triggers_runs_each_job_once() {
 #[tokio::test]
 async fn an_out_of_range_pause_duration_is_rejected() {
     let locks = LockManager::in_memory();
-    for time in [Duration::ZERO, Duration::from_secs(366 * 86_400)] {
+    for time in [Duration::ZERO, Duration::from_hours(366 * 24)] {
         let error = locks.pause_job("job", Some(time)).await.unwrap_err();
         assert!(error.to_string().contains("at most 365 days"), "{error}");
     }
@@ -304,7 +304,7 @@ async fn an_out_of_range_pause_duration_is_rejected() {
 async fn daily_jobs(builder: LockManagerBuilder, jobs: usize) -> LockManager {
     let locks = builder.build().await.unwrap();
     for number in 0..jobs {
-        let daily = Schedule::every(Duration::from_secs(86_400));
+        let daily = Schedule::every(Duration::from_hours(24));
         let work = |_| async { Ok::<_, LockError>(()) };
         tokio::spawn(locks.lock(number.to_string()).schedule(daily, work));
     }

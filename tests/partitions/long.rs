@@ -182,7 +182,10 @@ async fn postgres_closes_the_sessions_of_a_client_whose_host_has_disappeared() {
     let server = service.store.postgres().unwrap();
     let address = service.replicas[0].host.address;
     let sessions = format!("SELECT FROM pg_stat_activity WHERE client_addr = '{address}'");
-    assert!(!server.query(&sessions).await.is_empty());
+    assert_ne!(
+        server.query(&sessions).await,
+        [] as [Vec<Option<String>>; 0]
+    );
 
     let have_ended = async || server.query(&sessions).await.is_empty();
     let time = within(Duration::from_secs(60), "the sessions to end", have_ended).await;

@@ -89,7 +89,7 @@ where
     let emails = effects("email");
     assert_eq!(emails.len(), outcomes.len());
     assert_eq!(BTreeSet::from_iter(emails).len(), outcomes.len());
-    assert!(locks.doubts("").await.unwrap().is_empty());
+    assert_eq!(locks.doubts("").await.unwrap(), []);
     outcomes
 }
 
@@ -140,7 +140,7 @@ async fn retry_after(interrupt: impl AsyncFnOnce(&TestStore, &LockManager)) {
     }
 
     interrupt(&store, &replica(&store).await).await;
-    assert!(effects("email").is_empty());
+    assert_eq!(effects("email"), [""; 0]);
 
     drop(permits);
     assert_eq!(locks.scope(deliver(7)).await, ["ack"]);
@@ -203,7 +203,7 @@ async fn a_definite_error_does_not_leave_the_key_in_doubt() {
     let (_, locks) = start().await;
     assert_eq!(locks.scope(deliver(REFUSED)).await, ["dead letter"]);
     assert_eq!(locks.scope(deliver(UNREACHABLE)).await, ["retry"; 3]);
-    assert!(locks.doubts("").await.unwrap().is_empty());
+    assert_eq!(locks.doubts("").await.unwrap(), []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,7 +219,7 @@ async fn a_shutdown_with_a_backlog_starts_no_more_emails_and_interrupts_none() {
     assert_eq!(outcomes.iter().filter(is_rejected).count(), 70);
     assert_eq!(outcomes.iter().flatten().count(), 10);
     assert_eq!(effects("email").len(), 10);
-    assert!(replica(&store).await.doubts("").await.unwrap().is_empty());
+    assert_eq!(replica(&store).await.doubts("").await.unwrap(), []);
 }
 
 #[tokio::test(start_paused = true)]

@@ -120,7 +120,7 @@ mod per_tenant {
         remove(&locks, 7).await.unwrap();
 
         seconds(3700).await;
-        assert!(locks.jobs("report:").await.unwrap().is_empty());
+        assert_eq!(locks.jobs("report:").await.unwrap(), []);
         assert_eq!(effects("data"), ["data deleted"]);
     }
 
@@ -193,11 +193,11 @@ mod following_a_table {
 
         let run = locks.lock("report:1").wait(PERIOD).acquire().await.unwrap();
         assert_eq!(jobs_with(&locks, &[2]).await, ["report:1", "report:2"]);
-        assert!(effects("deleted").is_empty());
+        assert_eq!(effects("deleted"), [""; 0]);
 
         run.release().await.unwrap();
         assert_eq!(jobs_with(&locks, &[2]).await, ["report:2"]);
-        assert!(!effects("deleted 1").is_empty());
+        assert_ne!(effects("deleted 1"), [""; 0]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -205,7 +205,7 @@ mod following_a_table {
         let (store, locks) = start().await;
         store.fire("report:8", report(8, PERIOD)).await.unwrap();
         follow(locks.clone());
-        assert!(jobs_with(&locks, &[]).await.is_empty());
+        assert_eq!(jobs_with(&locks, &[]).await, [""; 0]);
 
         // This job has no tenant either, so it would be removed if the cleanup ran again after
         // startup.

@@ -67,7 +67,7 @@ mod wait_forever {
         let other = locks.lock("import:7").acquire().await.unwrap();
         let release = async {
             seconds(3_600).await;
-            assert!(effects("copy").is_empty());
+            assert_eq!(effects("copy"), [""; 0]);
             other.release().await
         };
         tokio::try_join!(locks.scope(import(7)), release).unwrap();
@@ -108,7 +108,7 @@ mod guard {
     async fn shipping_an_order_releases_its_lock_afterwards() {
         let (_, locks) = start().await;
         ship(&locks, 42).await.unwrap();
-        assert!(locks.status("order:42").await.unwrap().holders.is_empty());
+        assert_eq!(locks.status("order:42").await.unwrap().holders, []);
     }
 }
 

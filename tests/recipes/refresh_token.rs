@@ -23,7 +23,7 @@ fn tokens(number: u32) -> Tokens {
     Tokens {
         access: format!("access-{number}"),
         refresh: format!("refresh-{number}"),
-        expires_at: SystemTime::now() + Duration::from_secs(86_400) * number,
+        expires_at: SystemTime::now() + Duration::from_hours(24) * number,
     }
 }
 
@@ -129,7 +129,7 @@ async fn no_refresh_starts_after_the_lock_is_lost() {
     let (token, ()) = tokio::join!(request(&locks), lose);
 
     assert!(token.is_err());
-    assert!(effects("provider").is_empty());
+    assert_eq!(effects("provider"), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]

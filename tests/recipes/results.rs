@@ -80,7 +80,7 @@ mod searchable_payments {
         record(format!("charge {UNSEARCHABLE}: 1200"));
         let failed = locks.scope(pay_order(UNSEARCHABLE)).await;
         assert!(matches!(failed, Err(PayError::Lookup)));
-        assert!(locks.doubts("order:").await.unwrap().is_empty());
+        assert_eq!(locks.doubts("order:").await.unwrap(), []);
     }
 
     #[tokio::test(start_paused = true)]

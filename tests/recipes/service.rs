@@ -181,7 +181,7 @@ mod tests {
         let (_, locks) = start().await;
         let response = send(&locks, Request::post("/orders/0/invoice")).await;
         assert_eq!(response.status(), StatusCode::NOT_FOUND);
-        assert!(effects("invoice").is_empty());
+        assert_eq!(effects("invoice"), [""; 0]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -42,7 +42,7 @@ Usage: cargo xtask <command>
 
   check     before a commit: formatting, Clippy, and the quick tests that need no server
   test      the quick tier: the default features, on memory, files and, if it is available, one Redis
-  test all  lints, older Rust, other systems, the released API, and the gate's tests with all features
+  test all  lints, other systems, the released API, and the gate's tests with all features
   test lints, test promises, test stores
             the three parts of that
   test <store>

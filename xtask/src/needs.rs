@@ -18,17 +18,12 @@ pub(crate) const STORES: &[&str] = &[
     "kubernetes",
 ];
 
-pub(crate) const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
-
 /// The oldest major version of Redis that the tests support. The harness enforces the same minimum.
 pub(crate) const MIN_REDIS_VERSION: u32 = 7;
 
-/// The Rust version for the macOS check. conda-forge has no macOS standard library for our oldest
-/// supported version.
-pub(crate) const MACOS_RUST: &str = "1.94";
-
-/// The Rust version for the Windows tests under Wine. It also builds their standard library.
-pub(crate) const WINDOWS_RUST: &str = "1.95";
+/// The Rust version for Windows and macOS, which is the newest that conda-forge has. It is older than
+/// our `rust-version`, so the libraries and the command can't use anything that it lacks.
+pub(crate) const CROSS_RUST: &str = "1.96";
 
 /// The mdBook version that the settings and scripts in `xtask/book` are written for.
 pub(crate) const MDBOOK: &str = "0.5";
@@ -248,14 +243,9 @@ const NEEDS: &[Need] = &[
     ("cargo-deny", &["lints"], Conda("0.19", "cargo-deny")),
     ("actionlint", &["lints"], Conda("1.7", "actionlint")),
     (
-        "rust rust-std-x86_64-pc-windows-msvc",
-        &["promises"],
-        Conda(OLDEST_RUST, "rustc"),
-    ),
-    (
-        "rust rust-std-aarch64-apple-darwin",
-        &["promises"],
-        Conda(MACOS_RUST, "rustc"),
+        "rust rust-src rust-std-x86_64-pc-windows-msvc rust-std-aarch64-apple-darwin",
+        &["promises", "windows"],
+        Conda(CROSS_RUST, "rustc"),
     ),
     ("wine", &["windows"], Debian(|| runs("wine", "--version"))),
     (
@@ -268,7 +258,6 @@ const NEEDS: &[Need] = &[
         &["windows"],
         Debian(|| runs("x86_64-w64-mingw32-gcc", "--version")),
     ),
-    ("rust rust-src", &["windows"], Conda(WINDOWS_RUST, "rustc")),
     // This LLVM version must be able to read the coverage profiles that our pinned Rust compiler
     // produces.
     (
@@ -281,8 +270,8 @@ const NEEDS: &[Need] = &[
         &["editor"],
         Unpacked("usr/bin/rust-analyzer"),
     ),
-    // This version of cargo-semver-checks can read the rustdoc JSON of our oldest supported Rust.
-    ("cargo-semver-checks", &["promises"], Cargo("0.44.0")),
+    // This version of cargo-semver-checks can read the rustdoc JSON of `CROSS_RUST`.
+    ("cargo-semver-checks", &["promises"], Cargo("0.52.0")),
 ];
 
 /// Installs any missing programs with [`install`], and records that as a step of the run. Returns
@@ -320,7 +309,7 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
             .any(|(.., source)| matches!(source, Conda(..)))
         {
             return Err(
-                "mdBook, the lint tools, the older compilers and some servers come from conda-forge; install micromamba"
+                "mdBook, the lint tools, the cross compiler and some servers come from conda-forge; install micromamba"
                     .to_owned(),
             );
         }

@@ -16,7 +16,7 @@ use crate::run::{JOURNAL, Run};
 const REPEAT: &str = "cargo xtask full newest";
 
 /// Updates all dependencies. Without `--ignore-rust-version`, Cargo would prefer versions that
-/// build on our oldest supported Rust.
+/// build on our `rust-version`.
 const UPDATE: &str = "cargo update --ignore-rust-version";
 
 /// The command for the additional tests. They need a separate build, because the quick tier doesn't

@@ -1,4 +1,4 @@
-//! Checks that distlock builds on all supported compilers and platforms, and that it stays
+//! Checks that distlock builds on all supported platforms, and that it stays
 //! lightweight. Also checks that the changelog announces every break of the last release's API and
 //! programs.
 
@@ -12,13 +12,14 @@ use std::process::Command;
 use self::changelog::Announced;
 pub(crate) use self::changelog::RELEASED;
 use crate::command::{BUILD_DIR, ROOT, TARGET, captured, program, quietly, succeed};
-use crate::needs::{self, MACOS_RUST, OLDEST_RUST};
+use crate::needs::{self, CROSS_RUST};
 use crate::programs::DEFAULT_FEATURES;
 use crate::run::Run;
 use crate::suites::Suite;
 use crate::{programs, weight};
 
-const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
+const CHECK: &str =
+    "check --ignore-rust-version --package distlock --package distlock-cli --all-features";
 
 const CLEAN: &str =
     "clean -p distlock -p distlock-cli -p distlock-runtime -p distlock-macros -p distlock-duration";
@@ -40,20 +41,13 @@ const REPEAT: &str = "cargo xtask test promises";
 pub(crate) fn all(run: &Run) {
     let has_compilers = needs::provide(run, &["promises"]);
 
-    // Run the checks in parallel, because each one mostly uses a single core. Each compiler has its
-    // own build folder.
+    // Each compiler has its own build folder, so the two can run in parallel.
     std::thread::scope(|scope| {
         if has_compilers {
             scope.spawn(|| {
-                run.step("the oldest Rust", REPEAT, || check(OLDEST_RUST, ""));
                 run.step("semver", REPEAT, semver);
-                run.step("Windows", REPEAT, || {
-                    check(OLDEST_RUST, &format!("--target {WINDOWS}"))
-                });
-                weight::check_budget(run);
-            });
-            run.step("macOS", REPEAT, || {
-                check(MACOS_RUST, &format!("--target {MACOS}"))
+                run.step("Windows", REPEAT, || check(WINDOWS));
+                run.step("macOS", REPEAT, || check(MACOS));
             });
         }
 
@@ -61,30 +55,30 @@ pub(crate) fn all(run: &Run) {
         for program in programs.iter().flatten() {
             program.test(run, &[Suite::Gate], |_| true);
         }
+        weight::check_budget(run);
     });
 }
 
-/// Runs `cargo check` with another version of Rust. `target` is either empty or a `--target` flag.
-fn check(version: &str, target: &str) -> Result<(), String> {
+/// Runs `cargo check` for another platform.
+fn check(target: &str) -> Result<(), String> {
     // Clean our crates first, because the build folder may contain artifacts built from a released
     // version or from another clone. Cargo would reuse those artifacts if they are newer than our
     // source files.
     let root = Path::new(ROOT);
-    old_cargo(version, root, CLEAN)?;
-    old_cargo(version, root, &format!("{CLEAN} {target}"))?;
+    cross_cargo(root, CLEAN)?;
+    cross_cargo(root, &format!("{CLEAN} --target {target}"))?;
 
-    old_cargo(version, root, &format!("{CHECK} {target}"))
+    cross_cargo(root, &format!("{CHECK} --target {target}"))
 }
 
 /// Compares the rustdoc JSON of the current API with that of the last release. We generate both
-/// files ourselves, so that we can reuse the dependencies that were already built for the oldest
-/// supported Rust.
+/// files ourselves, so that they share their dependencies with each other and with later runs.
 fn semver() -> Result<(), String> {
-    let new = build_folder(OLDEST_RUST).join("api");
+    let new = build_folder().join("api");
     describe(Path::new(ROOT), &new)?;
 
     // A release's API description never changes, so we only generate it once.
-    let old = build_folder(OLDEST_RUST).join(format!("api-{RELEASED}"));
+    let old = build_folder().join(format!("api-{RELEASED}"));
     if !old.join("distlock.json").exists() {
         let released = Path::new(TARGET).join("semver").join(RELEASED);
         extract(RELEASED, &released)?;
@@ -130,16 +124,15 @@ pub(crate) fn extract(commit: &str, to: &Path) -> Result<(), String> {
 
 /// Writes the rustdoc JSON for a workspace's libraries into the folder `to`.
 fn describe(workspace: &Path, to: &Path) -> Result<(), String> {
-    let doc = "doc --no-deps --lib --package distlock --package distlock-runtime --package distlock-cli --all-features";
-    old_cargo(OLDEST_RUST, workspace, doc)?;
+    let doc = "doc --ignore-rust-version --no-deps --lib --package distlock --package distlock-runtime --package distlock-cli --all-features";
+    cross_cargo(workspace, doc)?;
     let _ = fs::remove_dir_all(to);
-    fs::rename(build_folder(OLDEST_RUST).join("doc"), to)
-        .map_err(|why| format!("{}: {why}", to.display()))
+    fs::rename(build_folder().join("doc"), to).map_err(|why| format!("{}: {why}", to.display()))
 }
 
-/// Runs Cargo from another Rust version, using a separate build folder for that version.
-fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), String> {
-    let programs = needs::prefix("rust", version).join("bin");
+/// Runs the Cargo of [`CROSS_RUST`], with a separate build folder.
+fn cross_cargo(workspace: &Path, arguments: &str) -> Result<(), String> {
+    let programs = needs::prefix("rust", CROSS_RUST).join("bin");
     let mut cargo = program(programs.join("cargo"));
     cargo
         .args(arguments.split_whitespace())
@@ -156,7 +149,7 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
         .env("RUSTC", programs.join("rustc"))
         .env("RUSTDOC", programs.join("rustdoc"));
     cargo
-        .env("CARGO_TARGET_DIR", build_folder(version))
+        .env("CARGO_TARGET_DIR", build_folder())
         .env_remove(BUILD_DIR)
         .env("CARGO_INCREMENTAL", "0");
     // Set the linker explicitly, because conda-forge's build of Rust defaults to conda's linker.
@@ -176,7 +169,7 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
     quietly(&mut cargo)
 }
 
-fn build_folder(version: &str) -> PathBuf {
+fn build_folder() -> PathBuf {
     let builds = std::env::var_os(BUILD_DIR).unwrap_or_else(|| TARGET.into());
-    Path::new(&builds).join(format!("rust-{version}"))
+    Path::new(&builds).join(format!("rust-{CROSS_RUST}"))
 }

@@ -26,7 +26,7 @@ This was the quick tier, and its whole output is in target/logs. It left out:
   doc tests and the slowest tests                                                       cargo test
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
   the tests of the Redis client itself, and random faults                               cargo xtask test redis
-  the command, the macros' shapes and messages, lints, older Rust, other systems
+  the command, the macros' shapes and messages, lints, other systems
   and released programs                                                                 cargo xtask test all
   the tests that race a clock, the example services, and recipes under faults           cargo xtask long";
 

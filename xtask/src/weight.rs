@@ -77,18 +77,21 @@ fn lines_of_ir() -> Result<usize, String> {
         "CARGO_INCREMENTAL=0 cargo rustc -p distlock-runtime -F file,idempotent -- {IR_FLAGS}"
     ))?;
 
-    match take_ir(&folder.join("debug/deps")) {
+    match take_ir(&folder.join("debug/build/distlock-runtime")) {
         Ok(0) => Err("the compiler has written no IR".to_owned()),
         counted => counted.map_err(|why| format!("{}: {why}", folder.display())),
     }
 }
 
-/// Counts the instructions in a folder's IR files, and then deletes the files because they are
-/// large.
+/// Counts the instructions in the IR files in and below a folder, and then deletes the files because
+/// they are large.
 fn take_ir(folder: &Path) -> io::Result<usize> {
     let mut instructions = 0;
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
+        if path.is_dir() {
+            instructions += take_ir(&path)?;
+        }
         if path.extension().is_none_or(|extension| extension != "ll") {
             continue;
         }

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::command::{BUILD_DIR, ROOT, TARGET, program, succeed};
-use crate::needs::{self, WINDOWS_RUST};
+use crate::needs::{self, CROSS_RUST};
 use crate::run::Run;
 
 const TRIPLE: &str = "x86_64-pc-windows-gnu";
@@ -89,12 +89,13 @@ fn build_library() -> Result<(), String> {
 
 /// Returns a Cargo command that builds for Windows, and runs its programs under Wine.
 fn cargo(arguments: &str) -> Command {
-    let programs = needs::prefix("rust", WINDOWS_RUST).join("bin");
+    let programs = needs::prefix("rust", CROSS_RUST).join("bin");
     let host = std::env::consts::ARCH.to_uppercase();
     let mut cargo = program(programs.join("cargo"));
     cargo
         .args(arguments.split(' '))
-        .args(["--locked", "-Zbuild-std", "--target", TRIPLE])
+        .args(["--locked", "--ignore-rust-version"])
+        .args(["-Zbuild-std", "--target", TRIPLE])
         .current_dir(ROOT)
         .env("RUSTC", programs.join("rustc"))
         .env("RUSTC_BOOTSTRAP", "1")

@@ -13,10 +13,14 @@ pub(super) struct LeaseByHand {
 
 impl LeaseByHand {
     pub(super) fn new(cluster: &Kubernetes, namespace: &str) -> LeaseByHand {
+        // This fails only if a provider is installed already.
+        #[allow(deprecated, reason = "distlock's `tls` feature builds only this provider")]
+        let _ = rustls::crypto::ring::default_provider().install_default();
+
         let authority = std::fs::read(cluster.files.path("ca.pem")).unwrap();
         LeaseByHand {
             client: Client::builder()
-                .add_root_certificate(Certificate::from_pem(&authority).unwrap())
+                .tls_certs_only([Certificate::from_pem(&authority).unwrap()])
                 .no_proxy()
                 .build()
                 .unwrap(),

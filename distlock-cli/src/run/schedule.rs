@@ -33,7 +33,7 @@ use crate::failure::{Failure, Outcome, note};
 
 /// The lock manager's shutdown timeout, which is effectively unlimited. We forward the termination
 /// signal to a running command, and then let it take as long as it needs to exit.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// The state shared by the signal handling code and the runs, which all execute in one task.
 struct Replica<'a> {

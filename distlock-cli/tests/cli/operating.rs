@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 
 pub(super) async fn run(server: &Server, line: &str) -> Ended {
     output(&mut distlock(&server.url(), line)).await

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The maximum duration of a single timer. Before Tokio 1.54, a timer longer than about two years
 /// can prevent all other timers on its runtime from firing.
-pub(crate) const MAX_TIMER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+pub(crate) const MAX_TIMER: Duration = Duration::from_hours(365 * 24);
 
 /// An instant, in nanoseconds, on a monotonic clock that keeps running during a suspend.
 ///
@@ -129,11 +129,10 @@ pub(crate) fn is_virtual() -> bool {
 /// Returns whether an application's test has made the wall clock follow Tokio's clock.
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 pub(crate) fn follows_tokio() -> bool {
-    #[cfg(feature = "test-util")]
-    if paused::now().is_some() {
-        return true;
+    cfg_select! {
+        feature = "test-util" => paused::now().is_some(),
+        _ => false,
     }
-    false
 }
 
 /// Returns the wall clock in milliseconds since 1970.

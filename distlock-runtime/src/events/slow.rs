@@ -21,10 +21,10 @@ use super::Reporter;
 const MILESTONES: [Duration; 6] = [
     Duration::from_secs(5),
     Duration::from_secs(60),
-    Duration::from_secs(10 * 60),
+    Duration::from_mins(10),
     Duration::from_secs(3_600),
-    Duration::from_secs(6 * 3_600),
-    Duration::from_secs(24 * 3_600),
+    Duration::from_hours(6),
+    Duration::from_hours(24),
 ];
 
 /// How many lines a lock manager may log per rate-limit period. Waits and holds are limited

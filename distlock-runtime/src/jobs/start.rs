@@ -30,7 +30,7 @@ use super::time::{Millis, Seconds};
 
 /// How long after the next due time an interrupted run can still be repeated. The window is
 /// extended to at least twice the `ttl`. It doesn't apply to a job that sets `start_within`.
-const TAKEOVER_WINDOW: Duration = Duration::from_secs(30 * 60);
+const TAKEOVER_WINDOW: Duration = Duration::from_mins(30);
 
 /// What the holder of the job's lock does with a run.
 pub(super) enum Decision {

@@ -48,7 +48,7 @@ impl AtomicPhase {
         let change = |number| test(Phase::decode(number)).then_some(next.encode());
         let changed = self
             .0
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, change);
+            .try_update(Ordering::AcqRel, Ordering::Acquire, change);
         changed.map(Phase::decode).map_err(Phase::decode)
     }
 }

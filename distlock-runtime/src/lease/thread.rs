@@ -34,7 +34,7 @@ async fn start_due_work(shared: &Arc<Shared>) {
 
         // `wake` interrupts this sleep. It is capped at one day, because Tokio's timers can't
         // handle arbitrarily long durations (see `MAX_TIMER`).
-        let sleep = wakes_at.remaining().min(Duration::from_secs(24 * 60 * 60));
+        let sleep = wakes_at.remaining().min(Duration::from_hours(24));
         let _ = tokio::time::timeout(sleep, shared.wake.notified()).await;
     }
 }

@@ -31,7 +31,7 @@ use super::{Process, age, run};
 use crate::JobOutcome::{self, Failed, Interrupted, Skipped, Succeeded};
 use crate::{JobRun, JobRunStatus, JobStatus, LockError, LockManager, Schedule};
 
-const BEGINNING: Duration = Duration::from_secs(1_798_761_600);
+const BEGINNING: Duration = Duration::from_hours(499_656);
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -186,7 +186,7 @@ async fn until(time: Duration) {
     sleep(time.saturating_sub(age())).await;
 }
 
-const PERIOD: Duration = Duration::from_secs(24 * 3_600);
+const PERIOD: Duration = Duration::from_hours(24);
 const WORK: Duration = Duration::from_secs(20);
 
 /// The maximum clock skew, in seconds.

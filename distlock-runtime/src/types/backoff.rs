@@ -38,7 +38,7 @@ impl Backoff {
     /// The shortest allowed first delay (1 ms).
     pub const MIN: Duration = Duration::from_millis(1);
     /// The longest allowed delay (24 hours).
-    pub const MAX: Duration = Duration::from_secs(24 * 60 * 60);
+    pub const MAX: Duration = Duration::from_hours(24);
 
     const MAX_JITTER: Duration = Duration::from_millis(50);
 

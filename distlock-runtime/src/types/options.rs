@@ -109,15 +109,15 @@ impl Options {
     /// expire.
     pub const MIN_TTL: Duration = Duration::from_millis(100);
     /// The maximum ttl. A crashed holder blocks all other callers for up to one ttl.
-    pub const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+    pub const MAX_TTL: Duration = Duration::from_hours(24);
     /// The maximum time that a call can wait in the queue.
-    pub const MAX_WAIT: Duration = Duration::from_secs(24 * 60 * 60);
+    pub const MAX_WAIT: Duration = Duration::from_hours(24);
     /// The maximum number of permits that one lock can have.
     pub const MAX_PERMITS: u32 = 10_000;
     /// The minimum time for which a result can be stored.
     pub const MIN_KEEP: Duration = Duration::from_secs(1);
     /// The maximum time for which a result can be stored.
-    pub const MAX_KEEP: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+    pub const MAX_KEEP: Duration = Duration::from_hours(365 * 24);
 
     /// Creates an empty set of options.
     pub const fn new() -> Options {
@@ -498,7 +498,7 @@ pub(crate) fn check_timeout(
     check_range(
         option,
         timeout,
-        Duration::from_millis(1)..=Duration::from_secs(60 * 60),
+        Duration::from_millis(1)..=Duration::from_hours(1),
         "it must be between 1ms and 1h",
     )
 }
@@ -542,7 +542,7 @@ mod tests {
             );
         }
         assert!(ttl_of(Duration::from_millis(100)).is_ok());
-        assert!(ttl_of(Duration::from_secs(86_400)).is_ok());
+        assert!(ttl_of(Duration::from_hours(24)).is_ok());
         assert!(ttl_of(Duration::from_millis(86_400_001)).is_err());
     }
 

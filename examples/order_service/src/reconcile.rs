@@ -14,7 +14,7 @@ use crate::provider::Charge;
 
 /// The `max_hold` of a reconciliation, long enough for a day's payments. If a run hangs, another
 /// instance can take the lock after this time.
-const LONGEST: Duration = Duration::from_secs(60 * 60);
+const LONGEST: Duration = Duration::from_hours(1);
 
 /// The results of a reconciliation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

@@ -61,7 +61,7 @@ impl Store {
             Box::pin(async move {
                 if kind == Kind::Sqlite {
                     let patience = format!("PRAGMA busy_timeout = {}", kind.patience().as_millis());
-                    connection.execute(sqlx::raw_sql(&patience)).await?;
+                    connection.execute(sqlx::AssertSqlSafe(patience)).await?;
                 }
                 Ok(())
             })

@@ -1,4 +1,4 @@
-//! Pays an order using sqlx 0.9.
+//! Pays an order using sqlx 0.8. The same code works with 0.9.
 
 use distlock::{distributed_lock, postgres};
 use sqlx::PgPool;

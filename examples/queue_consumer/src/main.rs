@@ -34,7 +34,7 @@ const VOUCHERS: Queue = Queue {
     // The delays grow from a second to ten minutes, so these deliveries span more than an hour.
     max_deliveries: 25,
     // This has to be less than the handler's `idempotent`.
-    max_age: Duration::from_secs(6 * 24 * 3_600),
+    max_age: Duration::from_hours(6 * 24),
 };
 
 #[tokio::main]

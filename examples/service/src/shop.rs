@@ -23,7 +23,7 @@ const DATA: &str = "target/shop";
 const LATENCY: Duration = Duration::from_millis(50);
 
 /// An attempt isn't resent after this time, because the provider may have forgotten its key.
-const MAX_AGE: Duration = Duration::from_secs(5 * 60 * 60);
+const MAX_AGE: Duration = Duration::from_hours(5);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Customer {

@@ -43,7 +43,7 @@ tests![
     consecutive_at_most_once_calls_under_one_outer_lock_are_tracked_separately(Results)
 ];
 
-pub(super) const KEEP: Duration = Duration::from_secs(86_400);
+pub(super) const KEEP: Duration = Duration::from_hours(24);
 
 /// The error that represents a declined card, where the payment definitely didn't happen. Every
 /// other error in these tests represents a timeout, where the outcome is unknown.

@@ -240,7 +240,7 @@ async fn forget_requires_force_before_the_settle_time_has_passed(cx: &Context) {
     )
     .await;
     let doubt = cx.locks.doubt("k").await.unwrap().unwrap();
-    assert!(doubt.expires.unwrap() > doubt.since + Duration::from_secs(29 * 86_400));
+    assert!(doubt.expires.unwrap() > doubt.since + Duration::from_hours(29 * 24));
 }
 
 /// Returns the arguments that run `program` at most once, under the key `job`.

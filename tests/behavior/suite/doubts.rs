@@ -101,7 +101,7 @@ async fn resolve_sets_the_result_of_an_in_doubt_key_but_not_of_a_successful_call
         pay(1, 200).await,
         Err(LockError::DifferentRequest { .. })
     ));
-    assert!(listed(cx, "").await.is_empty());
+    assert_eq!(listed(cx, "").await, [""; 0]);
 
     charge(cx.locks.lock("paid"), returns(1)).await.unwrap();
     assert!(

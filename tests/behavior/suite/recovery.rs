@@ -87,7 +87,7 @@ async fn the_settle_time_defaults_to_one_day(cx: &Context) {
     let doubt = cx.other.doubt("k").await.unwrap().unwrap();
 
     let recovered = finds(&cx.other, &doubt, None).await;
-    let hours = Duration::from_secs(23 * 3_600);
+    let hours = Duration::from_hours(23);
     assert!(
         matches!(recovered, Recovery::TooEarly { retry_after } if retry_after > hours),
         "{recovered:?}"

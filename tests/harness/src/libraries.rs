@@ -1,7 +1,8 @@
 //! Finds the libraries that Cargo has built, so that a test can run the compiler on single files
 //! without building their dependencies again.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
@@ -20,24 +21,29 @@ pub fn flags(arguments: &str, crates: &[&str]) -> Vec<String> {
 
     let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
     let artifacts: Vec<Value> = messages.map(Result::unwrap).collect();
-    let library = |name: &str| {
-        let is_library = |artifact: &&Value| {
-            artifact["target"]["name"] == name && artifact["filenames"].is_array()
-        };
-        let artifact = artifacts
-            .iter()
-            .rfind(is_library)
-            .unwrap_or_else(|| panic!("cargo hasn't built `{name}`"));
-        PathBuf::from(artifact["filenames"][0].as_str().unwrap())
-    };
+    let mut flags = Vec::new();
 
-    let mut flags: Vec<_> = crates
-        .iter()
-        .map(|name| format!("--extern={name}={}", library(name).display()))
-        .collect();
-    flags.push(format!(
-        "-Ldependency={}",
-        library("tokio").parent().unwrap().display()
-    ));
+    // A library's metadata is in a separate file, so name all of its files.
+    for name in crates {
+        let is_library = |it: &&Value| it["target"]["name"] == *name && it["filenames"].is_array();
+        let artifact = artifacts.iter().rfind(is_library);
+        let artifact = artifact.unwrap_or_else(|| panic!("cargo hasn't built `{name}`"));
+        flags.extend(files(artifact).map(|file| format!("--extern={name}={}", file.display())));
+    }
+
+    // Each crate has its own folder, and the compiler also has to find the indirect dependencies.
+    let libraries = artifacts.iter().filter(|it| it["executable"].is_null());
+    let folders: BTreeSet<_> = libraries.flat_map(files).filter_map(Path::parent).collect();
+    flags.extend(
+        folders
+            .iter()
+            .map(|it| format!("-Ldependency={}", it.display())),
+    );
     flags
+}
+
+/// Returns the files that a message from Cargo lists.
+fn files(artifact: &Value) -> impl Iterator<Item = &Path> {
+    let names = artifact["filenames"].as_array().into_iter().flatten();
+    names.filter_map(Value::as_str).map(Path::new)
 }

@@ -16,7 +16,7 @@ use distlock::{Lease, LockError, LockEventKind, LockManager, OnLost, distributed
 use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 #[derive(Debug)]
 enum PayError {

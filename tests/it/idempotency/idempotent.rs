@@ -13,7 +13,7 @@ use harness::eventually::soon;
 
 use crate::calls::Failure;
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DAY: Duration = Duration::from_hours(24);
 
 /// A fake task that counts how many times it has run.
 #[derive(Clone, Default)]

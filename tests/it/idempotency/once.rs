@@ -17,7 +17,7 @@ use distlock::{LockError, LockManager, distributed_lock, once};
 use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 type Charges = Arc<AtomicU32>;
 

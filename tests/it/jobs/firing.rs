@@ -15,7 +15,7 @@ async fn a_timeout_does_not_expire_while_a_run_waits_for_a_quick_reply() {
             std::thread::sleep(Duration::from_millis(20));
             reply.send(())
         });
-        Ok(timeout(Duration::from_secs(3_000), replied).await??)
+        Ok(timeout(Duration::from_mins(50), replied).await??)
     }
 
     follow_tokio_clock(SystemTime::now());
@@ -30,7 +30,7 @@ async fn a_monthly_job_runs_on_time_and_can_sleep_on_the_paused_clock() {
         sleep(Duration::from_secs(60)).await;
     }
 
-    let period = Duration::from_secs(30 * 24 * 3_600);
+    let period = Duration::from_hours(30 * 24);
     follow_tokio_clock(UNIX_EPOCH + 700 * period + Duration::from_secs(1));
     let start = Instant::now();
     let status = TestStore::new().fire("job", job()).await.unwrap();

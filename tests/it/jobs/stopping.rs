@@ -13,7 +13,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The reference point for all times in these tests. It is midnight UTC.
-const BEGINNING: Duration = Duration::from_secs(1_798_761_600);
+const BEGINNING: Duration = Duration::from_hours(499_656);
 
 /// Two instances (replicas) of a service, and a log of their job's runs. Each run takes 20 s.
 struct World {

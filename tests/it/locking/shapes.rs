@@ -144,7 +144,13 @@ macro_rules! made {
     };
 }
 
-made!(made(id: u8, probe: Probe), "20s", format!("made:{id}"), lease, { probe.holds(&lease).await });
+made!(
+    made(id: u8, probe: Probe),
+    "20s",
+    format!("made:{id}"),
+    lease,
+    { probe.holds(&lease).await }
+);
 
 #[tokio::test]
 async fn functions_are_locked_while_their_body_runs() {

@@ -328,9 +328,9 @@ async fn setting_a_prefix_on_a_custom_store_warns_that_it_has_no_effect() {
         .build()
         .await
         .unwrap();
-    assert!(
-        !crate::events::logs_containing(Level::WARN, "`prefix` has no effect on a custom store")
-            .is_empty()
+    assert_ne!(
+        crate::events::logs_containing(Level::WARN, "`prefix` has no effect on a custom store"),
+        [""; 0]
     );
 }
 

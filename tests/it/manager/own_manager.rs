@@ -127,7 +127,7 @@ async fn the_same_job_can_be_fired_manually_in_a_test_and_run_by_the_scheduler()
     assert_eq!(app.charges.load(Ordering::Relaxed), 1);
 
     let job = tokio::spawn(app.clone().report());
-    tokio::time::sleep(Duration::from_secs(3_660)).await;
+    tokio::time::sleep(Duration::from_mins(61)).await;
     job.abort();
     assert_eq!(app.charges.load(Ordering::Relaxed), 2);
 }

@@ -15,15 +15,15 @@ use tokio::time::{Instant, sleep, sleep_until};
 use self::Ending::{Failure, Success};
 use super::gauges::Gauges;
 
-const START: Duration = Duration::from_secs(1_798_761_600);
+const START: Duration = Duration::from_hours(499_656);
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
-const PERIOD: Duration = Duration::from_secs(15 * 60);
+const PERIOD: Duration = Duration::from_mins(15);
 
 /// How long after a run's scheduled time the test checks the job. This is shorter than
 /// `START_WITHIN`, so the run can still start when the check happens.
-const JUDGED_AFTER: Duration = Duration::from_secs(6 * 60);
-const START_WITHIN: Duration = Duration::from_secs(7 * 60);
+const JUDGED_AFTER: Duration = Duration::from_mins(6);
+const START_WITHIN: Duration = Duration::from_mins(7);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {

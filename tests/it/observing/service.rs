@@ -76,7 +76,7 @@ fn run(part: &str) {
 
 async fn run_part(part: &str, store: &TestStore) {
     let request = || info_span!("request", id = 7, user = Empty);
-    let two_hours = Duration::from_secs(2 * 3_600);
+    let two_hours = Duration::from_hours(2);
     match part {
         "request" => pay(42).instrument(request()).await.unwrap(),
         "min_hold" => {

@@ -27,7 +27,7 @@ async fn a_retry_waits_for_the_lease_of_an_earlier_release_and_for_settle() {
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::in_memory();
     let lock = Lock::new("charge:2%distlock.mark", "", Duration::from_secs(1));
-    let (store, keep) = (locks.store(), Duration::from_secs(24 * 60 * 60));
+    let (store, keep) = (locks.store(), Duration::from_hours(24));
     store.replace_result(lock, None, mark, keep).await.unwrap();
 
     let begin = Instant::now();

@@ -16,7 +16,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 const TTL: Duration = Duration::from_secs(30);
 
 /// A delay that is long enough to simulate a connection that never responds.
-const NEVER: Duration = Duration::from_secs(86_400);
+const NEVER: Duration = Duration::from_hours(24);
 
 #[tokio::test(start_paused = true)]
 async fn an_unanswered_renewal_is_retried() {

@@ -137,7 +137,7 @@ async fn the_leader_stops_when_the_database_rejects_its_fencing_token() {
 
     let ended = soon("the leader's exit", lead_prices(locks(), pool())).await;
     assert!(ended.unwrap_err().is::<TakenOver>());
-    assert!(database.query(STATE).await.is_empty());
+    assert_eq!(database.query(STATE).await, [] as [Vec<Option<String>>; 0]);
 }
 
 mod queue {

@@ -103,7 +103,10 @@ pub(crate) async fn run_job(key: &str, job: impl Future<Output: Send> + Send + '
 /// Counts the rows in a table. The table name may be followed by a `WHERE` clause.
 pub(crate) async fn count(rows: &str) -> i64 {
     let sql = format!("SELECT count(*) FROM {rows}");
-    sqlx::query_scalar(&sql).fetch_one(&pool()).await.unwrap()
+    sqlx::query_scalar(sqlx::AssertSqlSafe(sql))
+        .fetch_one(&pool())
+        .await
+        .unwrap()
 }
 
 pub(crate) fn locks() -> LockManager {
@@ -116,6 +119,6 @@ pub(crate) fn pool() -> PgPool {
 
 /// Executes one or more SQL statements that have no bind parameters.
 pub(crate) async fn run(sql: &str) -> anyhow::Result<()> {
-    sqlx::Executor::execute(&pool(), sql).await?;
+    sqlx::Executor::execute(&pool(), sqlx::AssertSqlSafe(sql)).await?;
     Ok(())
 }

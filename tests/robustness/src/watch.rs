@@ -192,12 +192,12 @@ fn lines((name, millis, values): &Entry, time: i64, now: Timestamp) -> Vec<Strin
     match &values[..] {
         [value] => add(value, forever(*millis)),
         shares => {
-            for share in shares.chunks_exact(2) {
+            for [member, score] in shares.as_chunks().0 {
                 #[allow(clippy::cast_possible_truncation, reason = "milliseconds")]
-                let ends = share[1].parse().map_or(0, |score: f64| score as i64);
+                let ends = score.parse().map_or(0, |score: f64| score as i64);
                 // Each holder of a shared lock is stored as `r:<value>` or `p<permits>:<value>`. A
                 // member without a colon isn't a holder.
-                if let Some((_, value)) = share[0].split_once(':') {
+                if let Some((_, value)) = member.split_once(':') {
                     add(value, until(ends - time));
                 }
             }
@@ -295,7 +295,10 @@ mod tests {
             journaled("lock:{x:1}:line", 2 * MAX_TTL_MILLIS, &["a", "1"]).len(),
             1
         );
-        assert!(journaled("lock:{x:1}:fence", MAX_TTL_MILLIS, &["7"]).is_empty());
+        assert_eq!(
+            journaled("lock:{x:1}:fence", MAX_TTL_MILLIS, &["7"]),
+            [""; 0]
+        );
         let lines = [
             "endless lock:{x:1} (-1 ms)".to_owned(),
             format!("stands x:1 t client-7 {}", u64::MAX),

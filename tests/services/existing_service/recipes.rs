@@ -33,7 +33,7 @@ fn every_code_block_in_the_guide_matches_the_example_source_code() {
     ]
     .concat();
     let blocks: Vec<_> = guide.split("```rust\n").skip(1).collect();
-    assert!(!blocks.is_empty());
+    assert_ne!(blocks, [""; 0]);
     for block in blocks {
         let (code, _) = block.split_once("```").unwrap();
         for item in code.split("\n\n") {

@@ -33,8 +33,8 @@ use super::AUTHOR;
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 /// Long enough for a slow machine, and shorter than the tests' ZooKeeper sessions.
-pub(crate) const TTL: Duration = Duration::from_secs(8 * 60);
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const TTL: Duration = Duration::from_mins(8);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Writes every part that this version supports on this store. Returns the names of the parts, and
 /// the locks that are still held.

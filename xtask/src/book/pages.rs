@@ -143,7 +143,7 @@ mod tests {
     fn code_blocks_external_links_and_same_page_links_are_left_unchanged() {
         let text = "[a](#b) [c](https://docs.rs/d#e)\n```rust\njobs[0](id);\n```\n";
         assert_eq!(markdown("docs/recipes/a.md", text, |_| true), text);
-        assert!(linked_files("docs/recipes/a.md", text).is_empty());
+        assert_eq!(linked_files("docs/recipes/a.md", text), [""; 0]);
     }
 
     #[test]

@@ -79,7 +79,7 @@ pub(crate) mod tests {
              ### Upgrade steps from `0000000`\n\nAffects: `older`.\n"
         );
         assert_eq!(Announced::parse(&changelog).0, ["A::one", "two", "thr-ee"]);
-        assert!(Announced::parse("Affects: `A::one`.").0.is_empty());
+        assert_eq!(Announced::parse("Affects: `A::one`.").0, [""; 0]);
     }
 
     #[test]

@@ -33,7 +33,7 @@ const MAX_TOKEN_AGE: Duration = Duration::from_secs(60);
 const MIN_RETRY_TIME: Duration = Duration::from_millis(100);
 
 /// A reply's `Date` is ignored if it is this long after 1970 (a thousand years) or later.
-const MAX_DATE: Duration = Duration::from_secs(1_000 * 365 * 24 * 60 * 60);
+const MAX_DATE: Duration = Duration::from_hours(1_000 * 365 * 24);
 
 /// The advice included in an error about a missing permission.
 pub(super) const ROLE: &str = "the user's Role must grant `create` on `leases`, and `get`, \

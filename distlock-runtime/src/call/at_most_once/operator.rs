@@ -31,7 +31,7 @@ const MAX_FORGET_WAIT: Duration = Duration::from_secs(60);
 
 /// The maximum time that `forget_doubt` and `recover` spend watching a mark whose age the store
 /// doesn't report.
-pub(super) const MAX_SETTLE_WAIT: Duration = Duration::from_secs(15 * 60);
+pub(super) const MAX_SETTLE_WAIT: Duration = Duration::from_mins(15);
 
 /// How often `forget_doubt` reads the mark while it waits, in order to notice an attempt that is
 /// still running.

@@ -102,8 +102,8 @@ fn salted(digest: &[u8; 32], token: &str) -> String {
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     let mut digits = vec![0; 2 * bytes.len()];
-    for (pair, byte) in digits.chunks_exact_mut(2).zip(bytes) {
-        pair.copy_from_slice(&[byte >> 4, byte & 15].map(hex_digit));
+    for (pair, byte) in digits.as_chunks_mut().0.iter_mut().zip(bytes) {
+        *pair = [byte >> 4, byte & 15].map(hex_digit);
     }
     String::from_utf8(digits).unwrap_or_default()
 }

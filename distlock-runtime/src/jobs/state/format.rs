@@ -18,7 +18,7 @@ use crate::types::options::{Options, TRIGGER_POLL};
 
 /// How long the state of a removed job is retained. Replicas that are still scheduling the job can
 /// then tell that it was removed, rather than lost by the store.
-const REMOVED_RETENTION: Duration = Duration::from_secs(24 * 3_600);
+const REMOVED_RETENTION: Duration = Duration::from_hours(24);
 
 impl Format for State {
     fn parse(saved: Value) -> State {

@@ -24,7 +24,7 @@ use crate::jobs::schedule::max_pause_after;
 use crate::jobs::time::{Millis, Seconds};
 
 /// An idle job becomes overdue once a run has been ready to start for this long.
-const GRACE: Duration = Duration::from_secs(5 * 60);
+const GRACE: Duration = Duration::from_mins(5);
 
 /// After this many consecutive interruptions, repeating a run is no longer treated as progress. A
 /// few are normal in a rolling deployment, when old replicas take over the run from each other.

@@ -226,7 +226,7 @@ mod tests {
                 done,
                 ..State::parse(serde_json::Value::Null)
             };
-            let twice_a_day = Schedule::every(Duration::from_secs(12 * 3_600));
+            let twice_a_day = Schedule::every(Duration::from_hours(12));
             state.missed_due_time(&twice_a_day, hours(20))
         };
 

@@ -203,7 +203,7 @@ impl World {
                 Payer::Retries => request.retry(20),
             };
             let mut request = request
-                .idempotent(Duration::from_secs(86_400))
+                .idempotent(Duration::from_hours(24))
                 .name("work")
                 .fingerprint(&cents)
                 .at_most_once()

@@ -3,7 +3,7 @@
 
 use super::*;
 
-const EVERY: Duration = Duration::from_secs(10 * 60);
+const EVERY: Duration = Duration::from_mins(10);
 
 /// Runs `script` with a crash after 1, 2, 3, ... task polls, until the process under test finishes
 /// its work without crashing. The script returns whether that process crashed.

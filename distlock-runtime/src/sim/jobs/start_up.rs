@@ -16,7 +16,7 @@ const JOBS: usize = 1_000;
 
 /// The time from the start of the simulation until the next era (100-day period) begins, and jobs
 /// are registered again.
-const UNTIL_NEW_ERA: Duration = Duration::from_secs(81 * 86_400);
+const UNTIL_NEW_ERA: Duration = Duration::from_hours(81 * 24);
 
 /// How late each run of the once-per-second job started.
 type Delays = Arc<Mutex<Vec<Duration>>>;

@@ -11,7 +11,7 @@ use crate::store::LockMode;
 pub(super) const TTL: Duration = Duration::from_secs(3);
 
 /// A `max_hold` that no call reaches, and a `keep_doubt` that never ends.
-pub(super) const FOREVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+pub(super) const FOREVER: Duration = Duration::from_hours(365 * 24);
 
 /// The number of processes that run tasks. After a fault, one more process makes the final retries.
 pub(super) const PROCESSES: usize = 3;

@@ -22,7 +22,7 @@ use crate::store::StoreError;
 const SKEW: f64 = 0.004;
 
 /// How long the tasks, or one round of retries, may take. No program waits that long.
-const MAX_PHASE: Duration = Duration::from_secs(4 * 60 * 60);
+const MAX_PHASE: Duration = Duration::from_hours(4);
 
 thread_local! {
     static WORLD: RefCell<Option<Arc<World>>> = const { RefCell::new(None) };

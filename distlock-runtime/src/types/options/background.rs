@@ -13,7 +13,7 @@ use crate::types::error::invalid;
 pub(crate) const TRIGGER_POLL: Duration = Duration::from_secs(1);
 
 /// The `wait` that a leader candidate uses. A century is effectively no deadline.
-pub(super) const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+pub(super) const NO_DEADLINE: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The part of the program that makes a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

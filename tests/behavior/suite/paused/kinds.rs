@@ -52,7 +52,7 @@ pub(super) async fn idle_job(cx: &Context, key: &str) -> String {
     let job = format!("job-{}", key.rsplit('-').next().unwrap());
     let exists = async || cx.other.job_status(&job).await.unwrap().is_some();
     if !exists().await {
-        let yearly = Schedule::every(Duration::from_secs(365 * 86_400));
+        let yearly = Schedule::every(Duration::from_hours(365 * 24));
         let work = |_| async { Ok::<_, LockError>(()) };
         tokio::spawn(cx.other.lock(&job).ttl(LONG).schedule(yearly, work));
         until("the job", exists).await;

@@ -64,7 +64,10 @@ async fn a_request_replays_a_result_without_a_name_unless_its_name_is_ours() {
     let locks = with_record(r#"{"result":7}"#).await;
 
     assert_eq!(request(&locks, "added name", 0).await.unwrap(), 7);
-    assert!(!logs_containing(Level::WARN, "saved without a name").is_empty());
+    assert_ne!(
+        logs_containing(Level::WARN, "saved without a name"),
+        [""; 0]
+    );
 
     for name in ["distlock run", "distlock http", "distlock job"] {
         let ours = request(&locks, name, 0).await;

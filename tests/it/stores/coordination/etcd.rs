@@ -276,7 +276,7 @@ async fn a_result_of_the_maximum_size_is_saved() {
     let receipt = "r".repeat((1 << 20) - 2);
     join_all(["a", "b", "c"].map(|key| pay(&locks, key, receipt.clone()))).await;
     for key in ["a", "b", "c"] {
-        assert!(pay(&locks, key, String::new()).await.unwrap() == receipt);
+        assert_eq!(pay(&locks, key, String::new()).await.unwrap(), receipt);
     }
 }
 

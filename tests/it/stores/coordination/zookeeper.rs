@@ -153,7 +153,7 @@ async fn exceeding_a_limit_returns_an_error_that_suggests_a_fix() {
 
     let longest = "r".repeat((512 << 10) - 2);
     pay(&locks, "fits", longest.clone()).await.unwrap();
-    assert!(pay(&locks, "fits", String::new()).await.unwrap() == longest);
+    assert_eq!(pay(&locks, "fits", String::new()).await.unwrap(), longest);
     pay(&locks, "too long", longest + "r").await.unwrap();
     assert!(matches!(
         pay(&locks, "too long", String::new()).await,

@@ -113,7 +113,7 @@ async fn a_transaction_whose_snapshot_predates_the_lock_fails_with_a_clear_error
     // but no row for `user:2`.
     lock_and_release(&locks, "user:1").await;
     let begin = format!("BEGIN ISOLATION LEVEL {name}; SELECT 1");
-    let mut transaction = pool.begin_with(begin).await.unwrap();
+    let mut transaction = pool.begin_with(sqlx::AssertSqlSafe(begin)).await.unwrap();
     check(locks.scope(edit(&mut transaction, 1)).await.unwrap_err());
     let start = client.build_transaction().isolation_level(level).start();
     let transaction = start.await.unwrap();

@@ -61,7 +61,7 @@ async fn url_parameters_of_other_clients_are_accepted() {
     let locks = locks(&url).await;
     let guard = locks.lock("order:42").acquire().await.unwrap();
     let named = "SELECT FROM pg_stat_activity WHERE application_name = 'shop'";
-    assert!(!database.query(named).await.is_empty());
+    assert_ne!(database.query(named).await, [] as [Vec<Option<String>>; 0]);
     guard.release().await.unwrap();
 }
 

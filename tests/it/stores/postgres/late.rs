@@ -216,7 +216,7 @@ async fn a_late_save_does_not_overwrite_a_newer_result_with_the_same_token() {
     // Neither a renewal nor a transfer brings back the released lock.
     assert_eq!(renew(&*store, lock).await, Renewed::Lost);
     assert!(!store.transfer("ticket", lock).await.unwrap());
-    assert!(store.status(lock).await.unwrap().holders.is_empty());
+    assert_eq!(store.status(lock).await.unwrap().holders, []);
 }
 
 async fn renew(store: &dyn Store, lock: Lock<'_>) -> Renewed {

@@ -131,7 +131,7 @@ async fn a_migration_does_not_interfere_with_an_operators_index_build() {
     let _migrated = locks(&database.url()).await;
     let drops = "SELECT FROM pg_stat_activity
         WHERE datname = current_database() AND query LIKE 'DROP INDEX CONCURRENTLY%'";
-    assert!(database.query(drops).await.is_empty());
+    assert_eq!(database.query(drops).await, [] as [Vec<Option<String>>; 0]);
 
     backup.batch_execute("COMMIT").await.unwrap();
     soon("the index", build).await.unwrap().unwrap();

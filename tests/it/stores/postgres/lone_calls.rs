@@ -62,7 +62,7 @@ async fn the_release_of_a_suspended_lock_commits_synchronously() {
     let answer = |_, released: Result<Released, _>| assert!(released.unwrap().held);
     locks.store().release(&both, &answer).await;
 
-    assert!(locks.list("").into_vec().await.unwrap().is_empty());
+    assert_eq!(locks.list("").into_vec().await.unwrap(), []);
     let commits = database.query("SELECT DISTINCT what FROM commits").await;
     assert_eq!(commits, [[Some("UPDATE on".to_owned())]]);
 }

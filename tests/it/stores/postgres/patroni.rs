@@ -175,7 +175,7 @@ impl Shop {
     }
 }
 
-#[once(key = "order:<order>", manager = locks, wait = "1s", idempotent = "24h")]
+#[once(key = "order:<order>", manager = locks, skip(charges), wait = "1s", idempotent = "24h")]
 async fn pay(locks: &LockManager, order: u128, charges: &Charges) -> Result<(), LockError> {
     charges.lock().unwrap().push(order);
     sleep(Duration::from_millis(20)).await;

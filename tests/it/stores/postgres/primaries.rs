@@ -91,7 +91,7 @@ async fn the_client_follows_a_switchover_and_a_failback(#[values("postgres", "ap
         old.rejoin(new).await;
         assert!(locks_on(&connect(user, &first, &second).await, new).await);
     }
-    assert!(errors_about(&first.address(), &second.address()).is_empty());
+    assert_eq!(errors_about(&first.address(), &second.address()), [""; 0]);
 }
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn several_poolers_for_one_server_are_treated_as_one_server() {
     until_on(&locks, &server).await;
 
     guard.lease().ensure_held().unwrap();
-    assert!(errors_about(&addresses[0], &addresses[1]).is_empty());
+    assert_eq!(errors_about(&addresses[0], &addresses[1]), [""; 0]);
 }
 
 #[tokio::test]
@@ -186,7 +186,10 @@ async fn a_running_process_stops_using_a_primary_that_was_replaced(
 
     promoted.promote().await;
     until_on(&locks, &promoted).await;
-    assert!(!errors_about(&former.address(), &promoted.address()).is_empty());
+    assert_ne!(
+        errors_about(&former.address(), &promoted.address()),
+        [""; 0]
+    );
 
     // Even with the new primary down, the lock manager must not fall back to the old one.
     promoted.kill();
@@ -273,7 +276,7 @@ async fn a_standby_that_was_promoted_and_then_demoted_only_causes_a_warning() {
     until_on(&builder(url).build_lazy().unwrap(), &primary).await;
 
     let warning = format!("{} is on a later timeline", stray.address());
-    assert!(!logs_containing(Level::WARN, &warning).is_empty());
+    assert_ne!(logs_containing(Level::WARN, &warning), [""; 0]);
 }
 
 #[tokio::test]
@@ -299,7 +302,7 @@ async fn a_new_primary_that_restarts_read_only_keeps_its_results() {
         former.address(),
         promoted.address()
     );
-    assert!(!logs_containing(Level::WARN, &advice).is_empty());
+    assert_ne!(logs_containing(Level::WARN, &advice), [""; 0]);
 
     former.kill();
     promoted.promote().await;

@@ -105,7 +105,7 @@ async fn a_key_is_left_in_doubt_if_its_saved_result_is_rolled_back() {
     };
     locks
         .lock("k")
-        .idempotent(Duration::from_secs(86_400))
+        .idempotent(Duration::from_hours(24))
         .name("work")
         .at_most_once()
         .run(rolls_back)
@@ -123,7 +123,7 @@ async fn pay_in(transaction: &tokio_postgres::Transaction<'_>, locks: &LockManag
     };
     let request = locks
         .lock(key)
-        .idempotent(Duration::from_secs(86_400))
+        .idempotent(Duration::from_hours(24))
         .name("work");
     request.at_most_once().run(saves).await.unwrap();
 }
@@ -133,7 +133,7 @@ async fn a_function_does_not_start_its_transaction_on_a_key_in_doubt() {
     let (database, locks, mut client) = shop().await;
     let request = locks
         .lock("order:1")
-        .idempotent(Duration::from_secs(86_400))
+        .idempotent(Duration::from_hours(24))
         .name("pay");
     let attempt = request
         .at_most_once()
@@ -142,7 +142,10 @@ async fn a_function_does_not_start_its_transaction_on_a_key_in_doubt() {
 
     let paid = pay(&locks, &mut client, 1, "first", "COMMIT").await;
     assert!(matches!(paid, Err(LockError::InDoubt { .. })), "{paid:?}");
-    assert!(database.query("SELECT FROM receipts").await.is_empty());
+    assert_eq!(
+        database.query("SELECT FROM receipts").await,
+        [] as [Vec<Option<String>>; 0]
+    );
 }
 
 const MARKS: &str = "SELECT FROM distlock_results WHERE key LIKE '%.mark'";
@@ -175,7 +178,7 @@ async fn saving_a_result_in_plain_sql_deletes_the_in_progress_marker() {
     };
     let request = locks
         .lock("k")
-        .idempotent(Duration::from_secs(86_400))
+        .idempotent(Duration::from_hours(24))
         .name("work");
     request.at_most_once().run(saves).await.unwrap();
     transaction.commit().await.unwrap();
@@ -271,7 +274,7 @@ async fn batched_calls_create_replace_and_delete_in_progress_markers() {
     let pay = |order: u32| {
         let request = locks
             .lock(format!("order:{order}"))
-            .idempotent(Duration::from_secs(86_400))
+            .idempotent(Duration::from_hours(24))
             .name("work");
         let outcome = match order % 3 {
             0 => Ok(order),

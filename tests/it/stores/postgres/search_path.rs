@@ -114,7 +114,7 @@ async fn a_search_path_set_on_the_server_logs_a_warning_and_does_not_move_the_ta
 
     let chosen = builder(database.url()).schema("public");
     chosen.build().await.unwrap();
-    assert!(logs_containing(Level::WARN, "tenant_one").is_empty());
+    assert_eq!(logs_containing(Level::WARN, "tenant_one"), [""; 0]);
 
     locks(&database.url()).await;
     let warnings = logs_containing(Level::WARN, "tenant_one");

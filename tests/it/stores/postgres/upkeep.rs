@@ -247,7 +247,7 @@ async fn an_unlogged_table_is_reported() {
         .build()
         .await
         .unwrap();
-    assert!(logs_containing(Level::WARN, "volatile").is_empty());
+    assert_eq!(logs_containing(Level::WARN, "volatile"), [""; 0]);
     database
         .run("ALTER TABLE volatile.distlock_results SET UNLOGGED")
         .await;

@@ -26,7 +26,7 @@ pub(crate) fn future_token() -> u64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap();
-    u64::try_from((now + Duration::from_secs(6 * 60 * 60)).as_micros()).unwrap()
+    u64::try_from((now + Duration::from_hours(6)).as_micros()).unwrap()
 }
 
 /// Returns the commands that clients have sent for a lock. Commands that scripts ran on the server

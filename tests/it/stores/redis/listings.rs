@@ -130,6 +130,6 @@ async fn listing_jobs_respects_a_long_command_timeout() {
     // Delay the reply for longer than a listing's minimum timeout.
     proxy.arm("SCAN", 0, Trip::LateReply(Duration::from_secs(6)));
 
-    assert!(manager.jobs("").await.unwrap().is_empty());
+    assert_eq!(manager.jobs("").await.unwrap(), []);
     proxy.tripped(1).await;
 }

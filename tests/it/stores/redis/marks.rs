@@ -150,7 +150,7 @@ async fn in_progress_markers_and_results_are_only_accessed_through_scripts() {
     once(locks.lock("k")).run(async { Ok(1) }).await.unwrap();
     assert!(locks.forget("k").await.unwrap());
     let lines = monitor.lines_with(&[":result"]).await;
-    assert!(!lines.is_empty());
+    assert_ne!(lines, [""; 0]);
     for line in lines {
         assert!(line.contains(" lua] ") || line.contains("\"EVAL"), "{line}");
         // A proxy routes a script by its first key, so one script must not access both the result

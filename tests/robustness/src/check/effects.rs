@@ -250,7 +250,7 @@ mod tests {
     fn a_duplicate_side_effect_is_a_violation() {
         assert_eq!(is_wrong(""), [true, true]);
         let events = read(&[effect("1.7", 1, 100), effect("1.7", 2, 200)].concat());
-        assert!(check(&events, &Failed::default()).1.is_empty());
+        assert_eq!(check(&events, &Failed::default()).1, []);
     }
 
     #[test]

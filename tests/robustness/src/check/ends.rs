@@ -152,10 +152,9 @@ mod tests {
         // before its lock was requested.
         let late = "900000000 0.1 call Tried 1\n900000010 0.1 believes t 1695000000\n900000020 0.1 done lost Gone\n";
         let events = read(&format!("5 - lost 5 6 6 * flush\n{late}"));
-        assert!(
-            !check(&events, &Failed::of(&events), &mut Excuses::default())
-                .1
-                .is_empty()
+        assert_ne!(
+            check(&events, &Failed::of(&events), &mut Excuses::default()).1,
+            []
         );
     }
 
@@ -164,10 +163,9 @@ mod tests {
         let events = read(
             "10 0.1 call Bounded 1\n20 0.1 believes t 500000000\n400 0.1 done lost HeldTooLong\n",
         );
-        assert!(
-            check(&events, &Failed::of(&events), &mut Excuses::default())
-                .1
-                .is_empty()
+        assert_eq!(
+            check(&events, &Failed::of(&events), &mut Excuses::default()).1,
+            []
         );
     }
 
@@ -176,10 +174,9 @@ mod tests {
         let events = read(
             "900000010 0.1 call Tried 1\n900000020 0.1 believes t 1500000000\n900000000 - lost 900000000 900000001 900000001 * flush\n900000040 0.1 done lost Gone\n",
         );
-        assert!(
-            check(&events, &Failed::of(&events), &mut Excuses::default())
-                .1
-                .is_empty()
+        assert_eq!(
+            check(&events, &Failed::of(&events), &mut Excuses::default()).1,
+            []
         );
     }
 }

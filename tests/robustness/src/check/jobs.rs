@@ -162,7 +162,10 @@ mod tests {
         let events = read(
             "10 1.j began job:0@7\n20 2.j began job:0@7\n30 2.j finished job:0@7\n40 3.j began job:0@8\n",
         );
-        assert!(check(&events, &Failed::default(), &mut Excuses::default()).is_empty());
+        assert_eq!(
+            check(&events, &Failed::default(), &mut Excuses::default()),
+            []
+        );
     }
 
     #[test]

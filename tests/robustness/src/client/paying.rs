@@ -12,7 +12,7 @@ use super::{backoff, ttl, wait};
 
 /// How long saved results are retained. It is long enough to outlast a test run, and no other
 /// expiry that the test sets is longer.
-pub(super) const KEEP: Duration = Duration::from_secs(60 * 60);
+pub(super) const KEEP: Duration = Duration::from_hours(1);
 
 /// Pays for an order, either by waiting for the lock or by retrying. The choice depends on the
 /// order ID, because a saved result can only be replayed by the function that saved it.

@@ -1,6 +1,6 @@
 //! A gate in the database that blocks payments just before they are saved as paid.
 
-use sqlx::{AnyPool, any::AnyPoolOptions};
+use sqlx::{AnyPool, AssertSqlSafe, any::AnyPoolOptions};
 
 use super::eventually;
 
@@ -34,10 +34,11 @@ impl Gate {
 
     pub(crate) async fn is_waited_at(&self) {
         eventually("a payment stands at the gate", async || {
-            let waiting: i64 = sqlx::query_scalar(&format!("SELECT COUNT(*) {WAITING}"))
-                .fetch_one(&self.0)
-                .await
-                .unwrap();
+            let waiting: i64 =
+                sqlx::query_scalar(AssertSqlSafe(format!("SELECT COUNT(*) {WAITING}")))
+                    .fetch_one(&self.0)
+                    .await
+                    .unwrap();
             (waiting == 1).then_some(())
         })
         .await;
@@ -46,10 +47,12 @@ impl Gate {
     /// Terminates the database connections that are blocked at the gate, as Postgres does when it
     /// shuts down.
     pub(crate) async fn cut_off(&self) {
-        sqlx::raw_sql(&format!("SELECT pg_terminate_backend(pid) {WAITING}"))
-            .execute(&self.0)
-            .await
-            .unwrap();
+        sqlx::raw_sql(AssertSqlSafe(format!(
+            "SELECT pg_terminate_backend(pid) {WAITING}"
+        )))
+        .execute(&self.0)
+        .await
+        .unwrap();
     }
 
     pub(crate) async fn open(&self) {

@@ -35,7 +35,7 @@ const SMALL_TABLE_BYTES: i64 = 1 << 20;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for building the index, including any time spent waiting for a backup to finish.
-const BUILD_TIMEOUT: Duration = Duration::from_secs(86_400);
+const BUILD_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// How long `migrate` waits for the index to be built.
 const MAX_WAIT: Duration = Duration::from_secs(3);

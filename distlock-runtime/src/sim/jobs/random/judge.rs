@@ -21,7 +21,7 @@ use crate::{JobProblem, JobRun, JobRunStatus, JobStatus, Lease, LockError, LostR
 const RECOVERY: Duration = Duration::from_secs(75);
 
 /// How long a retry may be late before the job needs attention.
-const GRACE: Duration = Duration::from_secs(5 * 60);
+const GRACE: Duration = Duration::from_mins(5);
 
 #[derive(Default)]
 pub(super) struct Judge {

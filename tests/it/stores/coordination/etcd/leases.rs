@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::*;
 
-const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 
 async fn pay_once(locks: &LockManager, key: &str, outcome: Result<u8, LockError>) {
     let is_ok = outcome.is_ok();

@@ -25,7 +25,7 @@ async fn a_client_clock_that_is_behind_does_not_expire_a_result_early() {
 
     let (store, mut lock) = (locks.store(), Lock::new("order", "token", SHORT_TTL));
     lock.timeout = LONG;
-    let day = Duration::from_secs(24 * 60 * 60);
+    let day = Duration::from_hours(24);
     store
         .replace_result(lock, None, "receipt", day)
         .await

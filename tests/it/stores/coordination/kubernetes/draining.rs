@@ -54,6 +54,10 @@ async fn unprocessed_requests_are_resent_with_backoff() {
 fn http2_config(files: &Certificates) -> Arc<ServerConfig> {
     let certificate = CertificateDer::from_pem_slice(&files.pem("cert.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_slice(&files.pem("key.pem")).unwrap();
+    #[allow(
+        deprecated,
+        reason = "distlock's `tls` feature builds only this provider"
+    )]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
 
     let mut config = ServerConfig::builder_with_provider(provider)

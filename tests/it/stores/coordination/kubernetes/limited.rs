@@ -35,7 +35,7 @@ pub(super) async fn a_full_namespace_is_read_and_cleaned(cluster: &Kubernetes) {
     let locks = connect(&url).await;
     assert_eq!(pay(&locks, "paid", String::new()).await.unwrap(), "receipt");
     assert!(locks.status("paid").await.unwrap().result.is_some());
-    assert!(locks.doubts("").await.unwrap().is_empty());
+    assert_eq!(locks.doubts("").await.unwrap(), []);
     assert!(locks.forget("paid").await.unwrap());
     assert!(lease(cluster, "full", "paid").await.is_none());
 }
@@ -45,7 +45,7 @@ pub(super) async fn a_reader_lists_locks_and_gets_none(cluster: &Kubernetes) {
         .create_namespace_with("read", &["get", "list"])
         .await;
     let locks = connect(cluster.url("read")).await;
-    assert!(locks.list("").into_vec().await.unwrap().is_empty());
+    assert_eq!(locks.list("").into_vec().await.unwrap(), []);
     let error = locks.lock("k").acquire().await.unwrap_err();
     assert!(
         error.to_string().contains("the user's Role must grant"),

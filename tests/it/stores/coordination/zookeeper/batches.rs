@@ -57,7 +57,7 @@ async fn calls_batched_into_one_transaction_succeed_or_fail_independently() {
     try_join_all(guards.into_iter().map(LockGuard::release))
         .await
         .unwrap();
-    assert!(creations(&server, "").await.is_empty());
+    assert_eq!(creations(&server, "").await, [] as [i64; 0]);
 
     // Set up three conditions that each make a whole batch fail: one key is already held, nine
     // calls compete for another key, and the result folders don't exist yet.

@@ -158,11 +158,9 @@ pub(super) fn number_in(reply: &Value, field: &str) -> u64 {
 }
 
 fn text_in(reply: &Value, field: &str) -> Option<String> {
-    let mut pairs = elements(reply).chunks_exact(2);
-    let pair = pairs.find(|pair| {
-        pair.first()
-            .and_then(text)
-            .is_some_and(|name| name == field)
-    })?;
-    text(pair.last()?)
+    let (pairs, _) = elements(reply).as_chunks();
+    let [_, value] = pairs
+        .iter()
+        .find(|[name, _]| text(name).is_some_and(|name| name == field))?;
+    text(value)
 }
