@@ -22,6 +22,33 @@ use crate::types::reserved::RESULT_NAME;
 /// The names under which the command, the HTTP layer and jobs save their results.
 const OWN_NAMES: [&str; 3] = ["distlock run", "distlock http", RESULT_NAME];
 
+/// The parts of a type's name that are stored under another name: our private modules, and the
+/// standard library's types that have become aliases.
+const STORED_NAMES: &[(&str, &str)] = &[
+    ("distlock_runtime::types::", "distlock_runtime::"),
+    (
+        "distlock_runtime::store::fence::",
+        "distlock_runtime::fence::",
+    ),
+    ("distlock_runtime::builtin::", "distlock_runtime::stores::"),
+    (
+        "distlock_runtime::manager::transaction::",
+        "distlock_runtime::postgres::",
+    ),
+    ("!", "core::convert::Infallible"),
+    ("atomic::Atomic<bool>", "atomic::AtomicBool"),
+    ("atomic::Atomic<u8>", "atomic::AtomicU8"),
+    ("atomic::Atomic<u16>", "atomic::AtomicU16"),
+    ("atomic::Atomic<u32>", "atomic::AtomicU32"),
+    ("atomic::Atomic<u64>", "atomic::AtomicU64"),
+    ("atomic::Atomic<usize>", "atomic::AtomicUsize"),
+    ("atomic::Atomic<i8>", "atomic::AtomicI8"),
+    ("atomic::Atomic<i16>", "atomic::AtomicI16"),
+    ("atomic::Atomic<i32>", "atomic::AtomicI32"),
+    ("atomic::Atomic<i64>", "atomic::AtomicI64"),
+    ("atomic::Atomic<isize>", "atomic::AtomicIsize"),
+];
+
 /// Returns whether a call matches the `name` and `function` fields of a record.
 ///
 /// If the call and the record both have a name, only the names are compared. Otherwise the paths
@@ -129,24 +156,21 @@ fn without_arguments(path: &str) -> String {
 
 /// Returns a function's path in the form in which it is stored.
 ///
-/// The path of a type argument such as `LockError` or `Key` includes our private modules. These are
-/// mapped to fixed names, because the stored format must not change with our module layout.
+/// The stored format must change neither with our module layout nor with the compiler, so some type
+/// arguments are mapped to fixed names.
 pub(super) fn stored_path(path: &str) -> Cow<'_, str> {
-    if !path.contains("distlock_runtime::") {
-        return Cow::Borrowed(path);
+    // Without a type argument, there is nothing to map.
+    let mut path = Cow::Borrowed(path);
+    if !path.contains(['<', '(']) {
+        return path;
     }
 
-    path.replace("distlock_runtime::types::", "distlock_runtime::")
-        .replace(
-            "distlock_runtime::store::fence::",
-            "distlock_runtime::fence::",
-        )
-        .replace("distlock_runtime::builtin::", "distlock_runtime::stores::")
-        .replace(
-            "distlock_runtime::manager::transaction::",
-            "distlock_runtime::postgres::",
-        )
-        .into()
+    for (today, stored) in STORED_NAMES {
+        if path.contains(today) {
+            path = path.replace(today, stored).into();
+        }
+    }
+    path
 }
 
 /// Removes the parts of a `type_name` that depend on the compiler version: lifetimes and the
@@ -170,6 +194,9 @@ fn normalize(path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+    use std::sync::atomic::{AtomicBool, AtomicU64};
+
     use super::{is_same_path, is_same_source, normalize, stored_path};
     use crate::{FencingToken, Key, LockError, MemoryStore};
 
@@ -181,6 +208,19 @@ mod tests {
 
         assert_eq!(stored_path(today), stored);
         assert!(is_same_path(today, stored));
+    }
+
+    /// The stored names are those that Rust 1.95 prints, which its builds also compare with.
+    #[test]
+    fn types_that_have_become_aliases_keep_their_stored_names() {
+        type Arguments = (Infallible, AtomicU64, AtomicBool);
+        let today = std::any::type_name::<Arguments>();
+        let stored = "(core::convert::Infallible, core::sync::atomic::AtomicU64, \
+            core::sync::atomic::AtomicBool)";
+
+        assert_eq!(stored_path(today), stored);
+        assert!(is_same_path(today, stored));
+        assert!(!is_same_path(today, &stored.replace("U64", "U32")));
     }
 
     /// Each pair shows what Rust 1.88 and Rust 1.95 print for the same source.
