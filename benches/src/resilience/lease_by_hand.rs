@@ -14,7 +14,10 @@ pub(super) struct LeaseByHand {
 impl LeaseByHand {
     pub(super) fn new(cluster: &Kubernetes, namespace: &str) -> LeaseByHand {
         // This fails only if a provider is installed already.
-        #[allow(deprecated, reason = "distlock's `tls` feature builds only this provider")]
+        #[allow(
+            deprecated,
+            reason = "distlock's `tls` feature builds only this provider"
+        )]
         let _ = rustls::crypto::ring::default_provider().install_default();
 
         let authority = std::fs::read(cluster.files.path("ca.pem")).unwrap();
