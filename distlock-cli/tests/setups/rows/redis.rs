@@ -92,7 +92,7 @@ async fn url_form(table: &Table, form: &str) {
 }
 
 async fn some_keys(table: &Table) {
-    let user = format!("{ACL} resetkeys ~lock:{{paid}}*");
+    let user = format!("{ACL} resetkeys ~lock:{{paid}}* ~lock:{{paid%25distlock.mark}}*");
     let server = durable().user(&user).start().await;
     let url = format!("redis://locks:password@{}", server.address());
     table
