@@ -181,14 +181,14 @@ impl Watchdog {
         }
     }
 
-    /// Stops renewing a lease at `until`, so that its locks expire at most one `ttl` later.
+    /// Stops renewing a lease at `until`, so that its locks expire at most one `ttl` later. This
+    /// replaces any earlier limit.
     pub(crate) fn renew_until(&self, lease: &Lease, until: Time) {
-        let mut state = self.shared.lock();
-        if let Some(progress) = state.schedule.unwatch(lease) {
-            state
-                .schedule
-                .watch(lease.clone(), progress.renewed_until(until));
-        }
+        self.shared.add(|schedule| {
+            let progress = schedule.unwatch(lease).map(|it| it.renewed_until(until));
+            let next = progress.map(|progress| schedule.watch(lease.clone(), progress));
+            (next.unwrap_or(Time::FAR_FUTURE), ())
+        });
     }
 
     /// Stops renewing a lease, and moves its deadline to that of a lease of `ttl` that starts now.

@@ -247,3 +247,20 @@ fn a_shutdown_waits_for_marker_cleanup_after_a_transaction_saves_the_result() {
         assert!(!has_mark(&locks, "k").await);
     });
 }
+
+/// A call that was granted its lock in the queue reads the mark with a separate request.
+#[test]
+fn a_function_keeps_its_lock_after_its_call_has_read_the_mark() {
+    scenario(async |locks, store| {
+        let holder = manager(&store).await.lock("k").acquire().await.unwrap();
+        let release = async {
+            sleep(ms(100)).await;
+            holder.release().await.unwrap();
+        };
+
+        let request = locks.lock("k").ttl(ms(3_000)).wait(ms(1_000));
+        let request = request.idempotent(ms(60_000)).name("work");
+        let (outcome, ()) = tokio::join!(request.run(work(ms(20_000))), release);
+        outcome.unwrap();
+    });
+}
