@@ -101,8 +101,9 @@ async fn enabling_redis_persistence_as_advised_does_not_lose_existing_data() {
 async fn setting_replica_acks_as_advised_clears_the_redis_replica_warning() {
     let servers = harness::sentinel::followed(1, Server::options()).await;
     let url = servers[0].url();
-    says(&url, "replicas", "while a replica is down").await;
-    says(&url, "persistence", "`replica_acks`").await;
+    let advice = says(&url, "replicas", "`replica_acks`").await;
+    assert!(advice.contains("while a replica is down"), "{advice}");
+    says(&url, "persistence", "warning:").await;
 
     let with_acks = async |check| report(&url, " --replica-acks 1", check).await;
     assert!(with_acks("replicas").await.starts_with("ok:"));

@@ -31,7 +31,9 @@ scenarios! {
     ), on redis, broken by [Disconnect, Pause, LostWrites, TwoStores];
     flawed_saved_result: repeated(call!(rely_on_the_saved_result())), on redis,
         broken by [Disconnect, Pause, Crash, LostWrites, TwoStores];
-    flawed_begin: repeated(call!(begin_without_a_task())), on redis, broken by [Disconnect];
+
+    // The manual says that only sqlx 0.8.4 to 0.9.0 need the task.
+    plain_begin: repeated(call!(begin_without_a_task())), on redis, broken by [];
 }
 
 #[tokio::test]
@@ -115,8 +117,7 @@ async fn rely_on_the_saved_result() -> anyhow::Result<()> {
     read_then_write(1, 2, 10).await
 }
 
-/// Uses sqlx's own `begin`, which isn't cancel-safe. If this variant stops failing, it means that
-/// sqlx has made `begin` cancel-safe, and the manual no longer needs its own version.
+/// Uses sqlx's own `begin`, which is cancel safe in the version that we test with.
 async fn begin_without_a_task() -> anyhow::Result<()> {
     let mut transaction = pool().begin().await?;
     let update = query("UPDATE accounts SET balance = 80 + 10 * id");
