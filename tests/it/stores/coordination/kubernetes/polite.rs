@@ -79,7 +79,8 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
     for (kind, limit) in [
         ("plain", 2),
         ("fenced", 4),
-        ("saved", 2),
+        // The third request checks that the key isn't in doubt.
+        ("saved", 3),
         ("replayed", 2),
         ("marked", 5),
     ] {
