@@ -265,20 +265,41 @@ where
     Acquire: Fn(Arc<Engine>, Acquisition) -> A,
     Release: Fn(LockGuard) -> R,
 {
-    if let Err(error) = begin_to_acquire(state.as_mut()) {
+    let how = match begin_to_acquire(state.as_mut()) {
+        Ok(()) => ready!(poll_phases(state.as_mut(), body.as_mut(), cx)),
+        Err(error) => Ending::Failed(error),
+    };
+    if !matches!(how, Ending::Returned(_)) {
         body.stop();
-        let how = Ending::Failed(error);
-        let level = state.project().level.take();
-        return Poll::Ready(Ended { how, level });
     }
 
+    let mut this = state.project();
+    this.phase.set(CallPhase::Done);
+    *this.spans = CallSpans::default();
+    let level = this.level.take();
+    Poll::Ready(Ended { how, level })
+}
+
+/// Polls one phase after another, until the call has to wait or has ended.
+#[inline]
+fn poll_phases<P, A, R, Acquire, Release>(
+    state: Pin<&mut CallState<P, A, R, (Acquire, Release)>>,
+    mut body: Pin<&mut dyn Body>,
+    cx: &mut Context<'_>,
+) -> Poll<Ending>
+where
+    A: Future<Output = Result<LockGuard, NoLock>>,
+    R: Future<Output = Result<(), LockError>>,
+    Acquire: Fn(Arc<Engine>, Acquisition) -> A,
+    Release: Fn(LockGuard) -> R,
+{
     let mut this = state.project();
     let (acquire, release) = &*this.steps;
 
     // Whether `begin_to_hold` has already checked the lease during this poll. If so, we can skip
     // one read of the clock.
     let mut checked = false;
-    let how = loop {
+    Poll::Ready(loop {
         // Each arm sets the next phase itself, so that it only moves as many bytes as that variant
         // needs, rather than the size of the largest variant.
         match this.phase.as_mut().project() {
@@ -344,19 +365,10 @@ where
                 return Poll::Pending;
             }
         }
-    };
-
-    if !matches!(how, Ending::Returned(_)) {
-        body.stop();
-    }
-    this.phase.set(CallPhase::Done);
-    *this.spans = CallSpans::default();
-    let level = this.level.take();
-    Poll::Ready(Ended { how, level })
+    })
 }
 
-/// Prepares the call on the first poll, and advances it to `Acquiring`, or to `Done` if there is an
-/// error.
+/// Prepares the call on the first poll, and advances it to `Acquiring`.
 #[inline]
 fn begin_to_acquire<P, A, R, Acquire, Release>(
     state: Pin<&mut CallState<P, A, R, (Acquire, Release)>>,
@@ -371,7 +383,7 @@ where
     if let PhaseProjection::Preparing { prepare } = this.phase.as_mut().project()
         && let Some(prepare) = prepare.take()
     {
-        let call = prepare().inspect_err(|_| this.phase.set(CallPhase::Done))?;
+        let call = prepare()?;
 
         *this.spans = call.acquisition.request.spans();
         *this.level = call.level;
