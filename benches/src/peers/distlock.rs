@@ -93,9 +93,23 @@ pub(crate) const MODES: &[Contender] = &[
     Contender::new("distlock, `wait`, `mode = write`", &[Shared], |urls| {
         run(urls, write);
     }),
-    Contender::new("distlock, `wait`, `permits`", &[Shared], |urls| {
+    Contender::new("distlock, `wait`, `permits`", &[Shared, Postgres], |urls| {
         run(urls, look_up);
     }),
+    Contender::new(
+        "distlock, `wait`, readers of one key",
+        &[Shared, Postgres],
+        |urls| {
+            run(urls, |_| read(0));
+        },
+    ),
+    Contender::new(
+        "distlock, `wait`, `permits` of one key",
+        &[Shared, Postgres],
+        |urls| {
+            run(urls, call_provider);
+        },
+    ),
     Contender::new("distlock, `#[once]`", &[Held, PostgresHeld], |urls| {
         serve(async {
             Distlock {
@@ -186,6 +200,12 @@ async fn write(id: u64) -> Result<u64, LockError> {
 
 #[distributed_lock(key = "geocoder:<id>", permits = 5, ttl = "3s", wait = "10s")]
 async fn look_up(id: u64) -> Result<u64, LockError> {
+    Ok(id)
+}
+
+/// There are more permits than tasks, so no call has to wait for one.
+#[distributed_lock(key = "provider", permits = 1000, ttl = "3s", wait = "10s")]
+async fn call_provider(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 

@@ -119,7 +119,7 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
         Shared => (
             "A free lock",
             "Each task calls a function with a new key each time, on the same machine as Redis. The plain `distlock` row has \
-             the README's first attribute: `ttl = \"30s\", retry = 3`.",
+             the README's first attribute: `ttl = \"30s\", retry = 3`. In the rows for one key, all tasks share a lock.",
         ),
         Idempotent => (
             "An idempotent call",
