@@ -123,6 +123,7 @@ const SAMPLE: &[&str] = &[
     "exclusion::only_one_of_two_racing_callers_gets_the_lock_unless_both_use_the_same_shared_mode",
     "queue::waiters_in_different_modes_are_served_in_arrival_order",
     "multi_key::calls_that_list_keys_in_opposite_orders_do_not_deadlock",
+    "multi_key::transfers_with_a_hot_key_exclude_each_other",
     "fencing::tokens_increase_after_release_and_expiry",
     "idempotent::all_waiters_receive_the_first_calls_result",
     "at_most_once::crash_leaves_the_key_in_doubt",

@@ -1,6 +1,7 @@
 //! The entry points for acquiring locks, which choose between reentering, retrying and queueing.
 
 mod wait_all;
+mod wait_hot;
 mod wait;
 mod short_wait;
 mod attempts;
@@ -261,7 +262,7 @@ async fn acquire_from_store(
     } else if request.keys.len() == 1 {
         acquiring.wait_for_one().await?
     } else {
-        (boxed(acquiring.wait_for_several()).await?, None)
+        boxed(acquiring.wait_for_several()).await?
     };
 
     job_runs::adopt(&lease);

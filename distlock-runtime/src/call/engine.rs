@@ -35,7 +35,7 @@ use crate::base::gauge::{Counted, Gauge};
 use crate::base::task::IoThread;
 use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
 use crate::lease::Watchdog;
-use crate::queue::LocalQueues;
+use crate::queue::{LocalQueues, Prefetches};
 use crate::request::{Identity, Request, Site, key_only};
 use crate::store::{Capabilities, Lock, LockMode, Store, StoreError, Unsupported, result_tail};
 use crate::types::error::{RetryPause, invalid};
@@ -55,6 +55,7 @@ pub(crate) struct Engine {
     pub(crate) owner: Arc<str>,
     pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) queues: Arc<LocalQueues>,
+    pub(crate) prefetches: Arc<Prefetches>,
     pub(crate) defaults: Defaults,
     /// The number of calls that are waiting for a lock or for the store.
     waiters: Gauge,
@@ -107,6 +108,7 @@ impl Engine {
             store,
             owner: owner.into(),
             queues: Arc::default(),
+            prefetches: Arc::default(),
             defaults,
             waiters: Gauge::default(),
             result_pollers: Gauge::default(),
@@ -356,6 +358,12 @@ impl Engine {
     /// for the task, and still allows it to acquire locks.
     pub(crate) fn delay_shutdown(self: &Arc<Self>) -> impl Send + Sync + use<> {
         (self.guards.count(), self.clone().enter_again())
+    }
+
+    /// Releases any of `keys` that were only prefetched for another call. Returns whether this
+    /// process is now releasing any of `keys`, for that reason or another.
+    pub(super) fn make_way_for(&self, keys: &Keys) -> bool {
+        self.prefetches.cancel(keys) || self.watchdog.is_releasing(keys)
     }
 
     pub(super) fn has_max_waiters(&self) -> bool {

@@ -148,11 +148,7 @@ impl<'a> NestedCall<'a> {
             }
 
             let Some(taken) = taken else {
-                let index = request
-                    .keys
-                    .iter()
-                    .position(|wanted| wanted == *key)
-                    .unwrap_or_default();
+                let index = request.keys.index_of(key);
                 let refused = Refused::Held(Refusal {
                     index,
                     ..Refusal::by(&*engine.owner, outer.remaining())

@@ -9,11 +9,12 @@ use futures_util::FutureExt;
 use tokio::runtime::Handle;
 
 use super::engine::{ActiveCall, Engine};
-use crate::LostReason;
 use crate::base::erased::boxed;
 use crate::base::task;
 use crate::lease::{Lease, Parked, ReleaseOutcome, release};
+use crate::request::Acquisition;
 use crate::store::StoreError;
+use crate::{LostReason, Release};
 
 /// The reason why a holder couldn't release its lock.
 pub(super) enum NotReleased {
@@ -21,16 +22,18 @@ pub(super) enum NotReleased {
     Failed(StoreError),
 }
 
-/// Reports the outcome of a release to the circuit breaker, the log and the lease.
+/// Reports the outcome of a release to the circuit breaker, the log and the lease. `locks` are those
+/// of the lease's locks that were released.
 ///
 /// If a request for the lock may still be in flight, this also schedules another release.
 pub(super) fn report(
     engine: &Engine,
     lease: &Lease,
+    locks: &Acquisition,
     answer: Result<ReleaseOutcome, StoreError>,
 ) -> Result<(), NotReleased> {
     engine.admission().breaker.record_release(
-        &lease.request().keys,
+        &locks.request.keys,
         answer.as_ref().map(|outcome| &outcome.released),
     );
 
@@ -43,57 +46,73 @@ pub(super) fn report(
     lease.reporter().released(released);
 
     if !released.settled {
-        engine.watchdog.release_again(lease.acquisition().clone());
+        engine.watchdog.release_again(locks.clone());
     }
 
     if released.held {
         return Ok(());
     }
 
-    lease.was_lost(LostReason::Gone, lost_key);
+    let lost_key = locks.request.keys.at(lost_key);
+    lease.was_lost(LostReason::Gone, lease.request().keys.index_of(lost_key));
     Err(NotReleased::Lost(LostReason::Gone))
 }
 
-/// Starts releasing the locks of a finished call, and spawns a task to wait for the reply.
-///
-/// The first poll happens here rather than in the task, so that the release is sent before the
-/// caller's next request.
-pub(super) async fn release_in_background(
-    call: ActiveCall,
-    lease: Lease,
+/// Locks whose release is registered as pending, and which the watchdog releases if their call doesn't.
+pub(super) struct Unreleased {
+    locks: Acquisition,
     parked: Parked,
-    timeout: Duration,
-) -> Result<(), NotReleased> {
-    let mut releasing = boxed(finish(call, lease, parked, timeout));
-    if let Some(released) = releasing.as_mut().now_or_never() {
-        return released;
-    }
-
-    // We can't spawn a task without a runtime.
-    if Handle::try_current().is_err() {
-        return releasing.await;
-    }
-
-    task::spawn(releasing.map(drop));
-    Ok(())
 }
 
-/// Sends the release request.
-///
-/// If this future is dropped, fails or takes more than one second, `parked` makes the watchdog
-/// release the locks.
-async fn finish(
-    call: ActiveCall,
-    lease: Lease,
-    parked: Parked,
-    timeout: Duration,
-) -> Result<(), NotReleased> {
-    let answer = release(&*call.engine.store, lease.acquisition(), timeout).await;
-    if answer.is_ok() && parked.take().is_none() {
-        // The watchdog has stepped in and may have released the lock first, so a reply of "not
-        // held" doesn't mean that the lock was lost.
-        return Ok(());
+impl Unreleased {
+    /// Returns `None` if the watchdog's schedule is full.
+    pub(super) fn park(engine: &Engine, locks: Acquisition) -> Option<Unreleased> {
+        let parked = engine.watchdog.park_released(&locks)?;
+        Some(Unreleased { locks, parked })
     }
 
-    report(&call.engine, &lease, answer)
+    /// Releases the locks. With [`Release::Background`], a new task waits for the reply.
+    ///
+    /// The first poll happens here rather than in the task, so that the release is sent before the
+    /// caller's next request.
+    pub(super) async fn release(
+        self,
+        call: ActiveCall,
+        lease: Lease,
+        timeout: Duration,
+        how: Release,
+    ) -> Result<(), NotReleased> {
+        let mut releasing = boxed(self.finish(call, lease, timeout));
+        if let Some(released) = releasing.as_mut().now_or_never() {
+            return released;
+        }
+
+        // We can't spawn a task without a runtime.
+        if how != Release::Background || Handle::try_current().is_err() {
+            return releasing.await;
+        }
+
+        task::spawn(releasing.map(drop));
+        Ok(())
+    }
+
+    /// Sends the release request.
+    ///
+    /// If this future is dropped, fails or takes more than one second, the watchdog releases the
+    /// locks.
+    async fn finish(
+        self,
+        call: ActiveCall,
+        lease: Lease,
+        timeout: Duration,
+    ) -> Result<(), NotReleased> {
+        let answer = release(&*call.engine.store, &self.locks, timeout).await;
+        if answer.is_ok() && self.parked.take().is_none() {
+            // The watchdog has stepped in and may have released the lock first, so a reply of "not
+            // held" doesn't mean that the lock was lost.
+            return Ok(());
+        }
+
+        report(&call.engine, &lease, &self.locks, answer)
+    }
 }

@@ -260,7 +260,7 @@ impl Renewals {
             // The call may have handed the lock over while this renewal was in flight. In that
             // case, the loss applies to the new holder, which uses the same token.
             Ok(Renewed::Lost) if lease.has_ended() && lease.settings().wait.is_some() => {
-                self.shared.lose(lease.token(), reason);
+                self.shared.lose(lease.acquisition().token_at(key), reason);
             }
             // Report the loss even if an error for another of the lease's locks has already ended
             // the renewal.

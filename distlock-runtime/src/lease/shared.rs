@@ -112,7 +112,7 @@ impl Shared {
         // The mutex must be unlocked by now. Losing a lease invokes the application's logger and
         // wakers, and scheduling a release locks the mutex again.
         if let Some(lease) = lease {
-            lease.lose(reason, 0);
+            lease.lose(reason, lease.acquisition().index_of(token).unwrap_or(0));
         }
         if let Some(parked) = parked {
             self.release(parked, Time::now());

@@ -128,6 +128,17 @@ impl RenewalState {
         }
     }
 
+    /// Returns the state for a lease that covers the locks of both `self` and `other`.
+    pub(crate) fn earliest(self, other: RenewalState) -> RenewalState {
+        RenewalState {
+            deadline: self.deadline.min(other.deadline),
+            // `None` sorts first, and makes the next holder renew immediately.
+            renewal: self.renewal.min(other.renewal),
+            is_sent: self.is_sent || other.is_sent,
+            ..self
+        }
+    }
+
     /// Returns the time at which the lease has to be given up.
     pub(crate) fn end(&self) -> Time {
         self.deadline.min(self.hold_limit)

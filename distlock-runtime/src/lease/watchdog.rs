@@ -202,15 +202,28 @@ impl Watchdog {
         self.shared.lock().schedule.unwatch(lease)
     }
 
+    /// Ends a lease without releasing its locks, so that another lease can take them over. Returns
+    /// the renewal state. If the lease has been lost, this releases the locks and returns `None`.
+    pub(crate) fn detach(&self, lease: &Lease) -> Option<RenewalState> {
+        let progress = self.unwatch(lease);
+        let is_held = lease.end().is_ok();
+        if !is_held || progress.is_none() {
+            self.release(lease.acquisition().clone());
+        }
+        progress.filter(|_| is_held)
+    }
+
     /// Schedules a fallback release for locks that are being handed over. The next local caller has
     /// [`MAX_PARKED_TIME`] to take over the locks and cancel the release.
     ///
     /// Like all `park` methods, this returns `None` if the schedule is full.
     pub(crate) fn park(&self, acquisition: &Acquisition) -> Option<Parked> {
-        self.park_cleanup(
-            Cleanup::new(acquisition.clone(), Kind::HandOver),
-            MAX_PARKED_TIME,
-        )
+        self.park_until(acquisition, Time::after(MAX_PARKED_TIME))
+    }
+
+    /// Like [`park`](Self::park), for locks that have to be taken over by `until`.
+    pub(crate) fn park_until(&self, acquisition: &Acquisition, until: Time) -> Option<Parked> {
+        self.park_cleanup(Cleanup::new(acquisition.clone(), Kind::HandOver), until)
     }
 
     /// Schedules a fallback release for locks that their call is releasing in the background. Also
@@ -218,7 +231,7 @@ impl Watchdog {
     pub(crate) fn park_released(&self, acquisition: &Acquisition) -> Option<Parked> {
         let mut cleanup = Cleanup::new(acquisition.clone(), Kind::Release);
         self.shared.register(&mut cleanup);
-        self.park_cleanup(cleanup, MAX_PARKED_TIME)
+        self.park_cleanup(cleanup, Time::after(MAX_PARKED_TIME))
     }
 
     /// Schedules a fallback for a call that is saving its result. Unless the call cancels it within
@@ -231,12 +244,11 @@ impl Watchdog {
     ) -> Option<Parked> {
         self.park_cleanup(
             Cleanup::new(saving, Kind::SaveAndRelease(lease.clone())),
-            time,
+            Time::after(time),
         )
     }
 
-    fn park_cleanup(&self, cleanup: Cleanup, time: Duration) -> Option<Parked> {
-        let at = Time::after(time);
+    fn park_cleanup(&self, cleanup: Cleanup, at: Time) -> Option<Parked> {
         let due = self
             .shared
             .add(|schedule| (at, schedule.add(cleanup, at)))

@@ -50,7 +50,7 @@ use std::time::Duration;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use super::StoreWait;
+use super::{StoreWait, Upcoming};
 use crate::FencingToken;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
@@ -109,6 +109,8 @@ pub(crate) struct LocalQueue {
     /// `last_reply`, which a later refusal overwrites.
     held: Mutex<Option<WeakLease>>,
     last_reply: Mutex<LastReply>,
+    /// The waiters that also have other keys. It is created when the first of them arrives.
+    upcoming: OnceLock<Arc<Upcoming>>,
 }
 
 /// What the caller at the front passes to its successor: a lock, or a place in the store's queue.
@@ -157,13 +159,21 @@ impl LocalQueues {
         self.by_id.lock().len()
     }
 
+    /// Returns the current runtime's queue for `key`, if there is one.
+    pub(crate) fn find(&self, key: &Key) -> Option<Arc<LocalQueue>> {
+        let id = queue_id(key);
+        self.by_id.lock().get(&id)?.upgrade()
+    }
+
+    /// Returns whether the current runtime has a queue for `key`.
+    pub(crate) fn has(&self, key: &Key) -> bool {
+        let id = queue_id(key);
+        self.by_id.lock().contains_key(&id)
+    }
+
     /// Joins the current runtime's queue for `key`, and creates the queue if there is none.
     pub(crate) fn join(self: &Arc<Self>, key: &Key) -> LocalWaiter {
-        let id = (
-            Handle::try_current().ok().map(|runtime| runtime.id()),
-            Arc::from(key.as_str()),
-        );
-
+        let id = queue_id(key);
         let mut queues = self.by_id.lock();
         let known = queues.entry(id.clone()).or_default();
         let queue = known.upgrade().unwrap_or_else(|| {
@@ -185,6 +195,11 @@ impl LocalQueues {
     }
 }
 
+fn queue_id(key: &Key) -> QueueId {
+    let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
+    (runtime, Arc::from(key.as_str()))
+}
+
 impl LocalQueue {
     fn new(queues: Arc<LocalQueues>, id: QueueId) -> LocalQueue {
         LocalQueue {
@@ -198,6 +213,23 @@ impl LocalQueue {
             due: AtomicU64::new(u64::MAX),
             held: Mutex::default(),
             last_reply: Mutex::default(),
+            upcoming: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn key(&self) -> &str {
+        &self.id.1
+    }
+
+    /// Returns the waiters that also have other keys.
+    pub(crate) fn upcoming(&self) -> Arc<Upcoming> {
+        self.upcoming.get_or_init(Arc::default).clone()
+    }
+
+    /// Releases the locks that were prefetched for the waiters.
+    pub(crate) fn cancel_prefetches(&self) {
+        if let Some(upcoming) = self.upcoming.get() {
+            upcoming.cancel_all();
         }
     }
 
@@ -471,6 +503,16 @@ impl HandOvers {
             until: Time::after(MAX_HAND_OVER_TIME),
             left: MAX_HAND_OVERS,
         }
+    }
+
+    /// Returns how many more hand-overs are allowed.
+    pub(crate) fn left(self) -> usize {
+        usize::try_from(self.left).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the time at which hand-overs must stop, or `None` if no more are allowed.
+    pub(crate) fn end(self) -> Option<Time> {
+        self.next().map(|_| self.until)
     }
 
     /// Returns the budget that remains after one hand-over, or `None` if the lock has to go back to

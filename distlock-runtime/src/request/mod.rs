@@ -9,6 +9,7 @@ mod result;
 
 use std::any::Any;
 use std::fmt;
+use std::iter::{once, repeat};
 use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -91,12 +92,12 @@ impl Request {
         self.settings.idempotent.map(|_| self.keys.given_first())
     }
 
-    /// Returns a request for one key of a multi-key call. The call holds this key's lock while it
+    /// Returns a request for some keys of a multi-key call. The call holds their locks while it
     /// waits for the remaining keys. `watchdog` and `max_hold` are meant to limit the function,
-    /// which hasn't started yet, so this lock is always renewed and has no `max_hold`.
-    pub(crate) fn for_key(&self, key: &Key) -> Request {
+    /// which hasn't started yet, so these locks are always renewed and have no `max_hold`.
+    pub(crate) fn while_waiting(&self, keys: Keys) -> Request {
         self.part(
-            key.clone().into(),
+            keys,
             &Settings {
                 watchdog: true,
                 max_hold: None,
@@ -291,8 +292,47 @@ impl Acquisition {
         }
     }
 
+    /// Returns the locks whose keys pass `is_wanted`, or `None` if there are none.
+    pub(crate) fn subset(&self, is_wanted: &dyn Fn(&Key) -> bool) -> Option<Acquisition> {
+        let locks = self.request.keys.iter().zip(self.tokens());
+        let (keys, tokens): (Vec<_>, Vec<_>) = locks
+            .filter(|(key, _)| is_wanted(key))
+            .map(|(key, token)| (key.clone(), *token))
+            .unzip();
+
+        let (token, others) = tokens.split_first()?;
+        let request = self
+            .request
+            .part(Keys::new(keys).ok()?, &self.request.settings);
+        Some(Acquisition {
+            request: Arc::new(request),
+            token: *token,
+            others: others.to_vec(),
+            result: None,
+        })
+    }
+
     pub(crate) fn token(&self) -> &str {
         self.token.as_str()
+    }
+
+    /// Returns the token of the key at `index`.
+    pub(crate) fn token_at(&self, index: usize) -> &str {
+        self.tokens().nth(index).unwrap_or(&self.token).as_str()
+    }
+
+    /// Returns the index of the first key whose lock uses `token`.
+    pub(crate) fn index_of(&self, token: &str) -> Option<usize> {
+        let mut tokens = self.tokens().take(1 + self.others.len());
+        tokens.position(|known| known.as_str() == token)
+    }
+
+    /// Returns the token of each key, and never ends. Each key has its own token if there are
+    /// `others`. Otherwise all keys share the first token.
+    fn tokens(&self) -> impl Iterator<Item = &Token> {
+        once(&self.token)
+            .chain(&self.others)
+            .chain(repeat(&self.token))
     }
 
     /// Returns whether this acquisition was made by [`Self::of_parts`].
@@ -302,7 +342,7 @@ impl Acquisition {
 
     /// Returns whether any of these locks uses `token`.
     pub(crate) fn has_token(&self, token: &str) -> bool {
-        self.token() == token || self.others.iter().any(|other| other.as_str() == token)
+        self.index_of(token).is_some()
     }
 
     /// Builds the `Lock`s for a store request with the given `timeout`.
@@ -330,15 +370,9 @@ impl Acquisition {
             return Locks::One([lock(keys.first(), &self.token)]);
         }
 
-        // Each key has its own token if there are `others`. Otherwise all keys share the first
-        // token.
-        let tokens = [&self.token]
-            .into_iter()
-            .chain(&self.others)
-            .chain(std::iter::repeat(&self.token));
         Locks::Several(
             keys.iter()
-                .zip(tokens)
+                .zip(self.tokens())
                 .map(|(key, token)| lock(key, token))
                 .collect(),
         )

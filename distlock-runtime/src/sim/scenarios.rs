@@ -9,6 +9,7 @@ mod hand_over;
 #[cfg(feature = "idempotent")]
 mod hang_ups;
 mod holds;
+mod hot_key;
 #[cfg(feature = "idempotent")]
 mod last_user;
 mod leaders;
@@ -24,6 +25,7 @@ mod polled_store;
 mod rate_limits;
 #[cfg(feature = "idempotent")]
 mod recoveries;
+mod recorder;
 mod retry_after;
 #[cfg(feature = "idempotent")]
 mod second_tries;

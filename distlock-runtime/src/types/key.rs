@@ -387,6 +387,11 @@ impl Keys {
         &self.given
     }
 
+    /// Returns the position of `key` in the sorted order, or 0 if it isn't one of these keys.
+    pub(crate) fn index_of(&self, key: &Key) -> usize {
+        self.iter().position(|known| known == key).unwrap_or(0)
+    }
+
     pub(crate) fn len(&self) -> usize {
         1 + self.others.len()
     }

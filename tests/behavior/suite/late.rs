@@ -44,6 +44,7 @@ scenarios![
     reading_beside_another_reader(Shared),
     retrying_behind_a_reader(Shared),
     handing_over,
+    handing_over_a_hot_key,
     nesting_another_key,
     shutting_down,
     revoking,
@@ -133,6 +134,14 @@ async fn handing_over(s: &Stage<'_>) {
     let calls = [(); 2].map(|()| s.hold(s.subject.lock(s.a).wait(LONG)));
     let both = join_all(calls).map(|outcomes| outcomes.into_iter().sum());
     s.attempt_behind(s.rival(s.a), both.boxed_local()).await;
+}
+
+/// The first call makes `b` the hot key. The second acquires `a` at its turn, and prefetches `c`.
+async fn handing_over_a_hot_key(s: &Stage<'_>) {
+    let keys = [vec![s.b], vec![s.a, s.b], vec![s.b, s.c]];
+    let calls = keys.map(|keys| s.hold(s.subject.lock_all(keys).wait(LONG)));
+    let all = join_all(calls).map(|outcomes| outcomes.into_iter().sum());
+    s.attempt_behind(s.rival(s.b), all.boxed_local()).await;
 }
 
 async fn nesting_another_key(s: &Stage<'_>) {

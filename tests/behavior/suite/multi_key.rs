@@ -7,6 +7,7 @@ tests![
     a_multi_key_call_leaves_its_other_keys_free_if_one_key_is_busy,
     a_multi_key_waiter_keeps_the_keys_that_it_has_already_acquired,
     calls_that_list_keys_in_opposite_orders_do_not_deadlock,
+    transfers_with_a_hot_key_exclude_each_other,
     acquire_is_retried_after_a_lost_reply
 ];
 
@@ -112,6 +113,36 @@ async fn calls_that_list_keys_in_opposite_orders_do_not_deadlock(cx: &Context) {
         ];
         futures_util::future::try_join_all(calls).await.unwrap();
     }
+}
+
+/// The other keys sort before and after the hot key, and some transfers have the same one.
+async fn transfers_with_a_hot_key_exclude_each_other(cx: &Context) {
+    let in_use = std::sync::Mutex::new(std::collections::BTreeSet::new());
+    let transfer = async |locks: &LockManager, keys: &[&'static str]| {
+        let work = async {
+            assert!(keys.iter().all(|key| in_use.lock().unwrap().insert(*key)));
+            sleep(Duration::from_millis(2)).await;
+            in_use.lock().unwrap().retain(|key| !keys.contains(key));
+        };
+        under(locks.lock_all(keys.iter().copied()).wait(LONG), work).await;
+    };
+
+    let all: [&[&str]; 9] = [
+        &["m"],
+        &["a", "m"],
+        &["m", "x"],
+        &["b", "m", "y"],
+        &["a", "m"],
+        &["m", "x"],
+        &["c", "m"],
+        &["x"],
+        &["m", "z"],
+    ];
+    for _ in 0..3 {
+        let of = |locks| join_all(all.map(|keys| transfer(locks, keys)));
+        tokio::join!(of(&cx.locks), of(&cx.other));
+    }
+    until("the releases", async || holders(cx).await == [0; 3]).await;
 }
 
 async fn acquire_is_retried_after_a_lost_reply(cx: &Context) {

@@ -46,6 +46,7 @@ kinds!(
         retrying,
         waiting,
         waiting_for_several_keys,
+        handing_over_a_hot_key,
         nesting,
         leading,
         suspending_and_resuming(Tickets),

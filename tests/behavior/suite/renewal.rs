@@ -12,9 +12,13 @@ tests![
 async fn renewals_keep_every_kind_of_lock_held_beyond_its_ttl(cx: &Context) {
     let lock = |key: &str| cx.locks.lock(key).ttl(GATE_TTL).wait(LONG);
     let (first, next) = (hold(lock("passed")).await, waiter(lock("passed")).await);
+    let hot = hold(lock("hot")).await;
+    let with_hot = waiter(cx.locks.lock_all(["before", "hot", "later"]).ttl(GATE_TTL)).await;
     first.release().await.unwrap();
+    hot.release().await.unwrap();
     let mut guards = vec![
         next.await.unwrap(),
+        with_hot.await.unwrap(),
         hold(cx.locks.lock_all(["a", "b"]).ttl(GATE_TTL)).await,
     ];
     let mut writers = Vec::new();

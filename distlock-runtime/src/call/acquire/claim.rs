@@ -111,14 +111,41 @@ impl Claim {
 
             // Look for a pending release before sending the request. A later check would miss a
             // release that finishes while the store's refusal is on its way to us.
-            let keys = &self.acquisition.request.keys;
-            if self.engine.watchdog.is_releasing(keys) {
-                return boxed(self.send_behind_release(permit, timeout, next_try)).await;
+            if !self.engine.make_way_for(&self.acquisition.request.keys) {
+                let answer = self.send_acquisition(permit, &timeout, next_try.as_ref());
+                match answer.await {
+                    Err(Refused::Held(_)) if self.was_overtaken(next_try) => {}
+                    answer => return answer,
+                }
             }
-
-            self.send_acquisition(permit, &timeout, next_try.as_ref())
-                .await
+            boxed(self.send_behind_release(permit, timeout, next_try)).await
         }
+    }
+
+    /// Returns whether a refused request has to be repeated, because a prefetch that began after it
+    /// may have reached the store first. If so, the claim takes a new token.
+    fn was_overtaken(&mut self, next_try: Option<Duration>) -> bool {
+        let request = &self.acquisition.request;
+        let repeats = self.engine.prefetches.cancel(&request.keys) && next_try != WILL_QUEUE;
+        if repeats {
+            self.change_token();
+        }
+        repeats
+    }
+
+    /// Prepares to repeat a refused request. The repeat doesn't count as an attempt, so Redlock would
+    /// send the value that it has just rolled back. Several keys have a new token already.
+    fn change_token(&mut self) {
+        if self.acquisition.request.keys.len() == 1 {
+            self.replace(Acquisition::new(self.acquisition.request.clone()));
+        }
+    }
+
+    /// Makes the attempt of a prefetch, which waits for nothing and reserves nothing.
+    pub(in crate::call) async fn prefetch(&mut self, permit: &Permit) -> Result<Lease, Refused> {
+        self.acquisition.request.count_attempt();
+        let timeout = self.acquisition.request.settings.command_timeout;
+        self.send_acquisition(permit, &timeout, None).await
     }
 
     /// Makes one attempt to acquire locks that an earlier call in this process is still releasing.
@@ -148,11 +175,7 @@ impl Claim {
         }
         self.engine.watchdog.released(&request).await;
 
-        // This request doesn't count as an attempt, so Redlock would send the value that it has just
-        // rolled back. Several keys have a new token already.
-        if request.keys.len() == 1 {
-            self.replace(Acquisition::new(request));
-        }
+        self.change_token();
         self.send_acquisition(permit, &timeout, next_try.as_ref())
             .await
     }

@@ -19,8 +19,8 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 impl Acquiring<'_> {
     /// Returns whether the call's wait could end before an earlier call has released its keys.
     pub(super) fn may_outrun_release(&self) -> bool {
-        self.call.engine.watchdog.is_releasing(&self.request().keys)
-            && self.deadline.saturating_since(self.started) < LONG_WAIT
+        self.deadline.saturating_since(self.started) < LONG_WAIT
+            && self.call.engine.make_way_for(&self.request().keys)
     }
 
     /// Waits for the locks as usual, and makes one more attempt if they are still busy.
@@ -31,8 +31,7 @@ impl Acquiring<'_> {
         let waited = if request.keys.len() == 1 {
             boxed(self.wait_for_one()).await
         } else {
-            let lease = boxed(self.wait_for_several()).await;
-            lease.map(|lease| (lease, None))
+            boxed(self.wait_for_several()).await
         };
         if !matches!(waited, Err(NoLock::Failed(LockError::Busy { .. }))) {
             return waited;

@@ -130,6 +130,9 @@ impl Acquiring<'_> {
             None => {}
         }
 
+        // The lock has left this process, so the waiters' turns are no longer close.
+        queue.cancel_prefetches();
+
         // Even a very short `wait` must allow enough time for one reply from the store.
         self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
 

@@ -13,8 +13,12 @@
 //!
 //! If a lock is lost before step 3, the call releases the others, pauses, and starts again from
 //! step 2.
+//!
+//! If other calls in this process are already waiting for one of the locks, `wait_hot.rs` replaces
+//! step 1.
 
 use std::iter::repeat;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,12 +28,14 @@ use super::acquiring::Acquiring;
 use super::attempts::{FirstAttempt, MAX_PAUSE};
 use super::claim::{NoLock, Refused};
 use super::result_poll::poll_for_result;
+use super::wait_hot::Turn;
 use crate::admission::Lane;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::RETRY_PAUSE;
 use crate::call::release::guard::LockGuard;
 use crate::lease::Lease;
+use crate::queue::{Front, HandOvers};
 use crate::request::Acquisition;
 use crate::types::key::Key;
 
@@ -44,7 +50,25 @@ enum Together {
 
 impl Acquiring<'_> {
     /// Waits for several locks. An idempotent call also polls for its result while it waits.
-    pub(super) async fn wait_for_several(&mut self) -> Result<Lease, NoLock> {
+    ///
+    /// If the call has a hot key, this also returns the front of that key's local queue.
+    pub(super) async fn wait_for_several(
+        &mut self,
+    ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
+        let Some(hot) = self.hot_key() else {
+            return Ok((boxed(self.wait_for_each_or_result()).await?, None));
+        };
+
+        match boxed(self.wait_for_turn(hot)).await? {
+            Turn::Granted(lease, front) => Ok((lease, front)),
+            Turn::MustWait { first, busy } => {
+                let held = Vec::from_iter(first.map(|first| *first));
+                Ok((boxed(self.wait_in_order(held, busy)).await?, None))
+            }
+        }
+    }
+
+    async fn wait_for_each_or_result(&mut self) -> Result<Lease, NoLock> {
         let engine = self.call.engine.clone();
         let request = self.request();
         let waiting = boxed(self.wait_for_each());
@@ -70,7 +94,16 @@ impl Acquiring<'_> {
             FirstAttempt::MustWait(Refused::Held(refusal)) => refusal.index,
             FirstAttempt::MustWait(_) => 0,
         };
+        boxed(self.wait_in_order(Vec::new(), busy)).await
+    }
 
+    /// Repeats steps 2 and 3 until they succeed. `held` are the first locks, which the call already
+    /// has, and `busy` is the index of the lock that the store refused.
+    async fn wait_in_order(
+        &mut self,
+        mut held: Vec<LockGuard>,
+        busy: usize,
+    ) -> Result<Lease, NoLock> {
         self.call.lane = Lane::Waiter;
         // Stop counting this call against `max_waiters`, because the wait for each key is counted
         // separately.
@@ -78,7 +111,7 @@ impl Acquiring<'_> {
 
         let mut pauses = self.request().settings.backoff.pauses();
         loop {
-            if let Some(lease) = self.acquire_in_order(busy).await? {
+            if let Some(lease) = self.acquire_in_order(take(&mut held), busy).await? {
                 return Ok(lease);
             }
 
@@ -90,14 +123,19 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Runs steps 2 and 3 once. `busy` is the index of the lock that the store refused.
+    /// Runs steps 2 and 3 once.
     ///
     /// Returns `None`, and releases the locks, if the call has to start over.
-    async fn acquire_in_order(&mut self, mut busy: usize) -> Result<Option<Lease>, NoLock> {
+    async fn acquire_in_order(
+        &mut self,
+        mut parts: Vec<LockGuard>,
+        mut busy: usize,
+    ) -> Result<Option<Lease>, NoLock> {
         let keys = &self.request().keys;
-        let mut parts = Vec::with_capacity(keys.len());
-        for key in keys.iter() {
-            parts.push(self.wait_for_part(key).await?);
+        for key in keys.iter().skip(parts.len()) {
+            // Leave the front of the key's local queue, because this lock is never handed over.
+            let (part, _) = self.wait_for_part(key).await?;
+            parts.push(part);
 
             let tries_early = parts.len() > busy && self.may_try_early();
             if parts.len() < keys.len() && !tries_early {
@@ -118,24 +156,25 @@ impl Acquiring<'_> {
         Ok(None)
     }
 
-    /// Waits for one of the call's locks.
-    async fn wait_for_part(&self, key: &Key) -> Result<LockGuard, NoLock> {
+    /// Waits for one of the call's locks, and also returns the front of its local queue.
+    pub(super) async fn wait_for_part(
+        &self,
+        key: &Key,
+    ) -> Result<(LockGuard, Option<(Front, HandOvers)>), NoLock> {
         let engine = &self.call.engine;
         // Allow at least 1 ms, so that the call can acquire an available lock even after its
         // deadline.
         let left = self.deadline.remaining().max(Duration::from_millis(1));
-        let acquisition = Acquisition::new(Arc::new(self.request().for_key(key)));
+        let acquisition =
+            Acquisition::new(Arc::new(self.request().while_waiting(key.clone().into())));
         let mut part = Acquiring::new(engine.clone().enter()?, &acquisition, Some(left));
-        let (lease, _front) = boxed(part.wait_for_one()).await?;
-
-        // Create the guard without `_front`, so that this lock is never handed over to a local
-        // waiter.
+        let (lease, front) = boxed(part.wait_for_one()).await?;
         let part = LockGuard::new(part.call, lease, None);
 
         // Stop renewing at the call's deadline. If the call is no longer being polled, its locks
         // then expire one `ttl` later.
         engine.watchdog.renew_until(part.lease(), self.deadline);
-        Ok(part)
+        Ok((part, front))
     }
 
     /// Returns whether the call may request all its locks while it holds only some of them.

@@ -31,7 +31,8 @@ use std::{fmt, mem};
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{NotReleased, release_in_background, report};
+use self::hand_over::Passed;
+use super::{NotReleased, Unreleased, report};
 use crate::admission::Lane;
 use crate::base::erased::boxed;
 use crate::call::at_most_once::{MarkedAttempt, UnreadableResult};
@@ -173,25 +174,35 @@ impl LockGuard {
         let progress = self.call.engine.watchdog.unwatch(&self.lease);
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
 
-        if self.pass_on(progress, remaining) {
-            return Ok(());
-        }
-
         let timeout = self.release_timeout(remaining);
-        if how == Release::Background
-            && let Some(parked) = self
-                .call
-                .engine
-                .watchdog
-                .park_released(self.lease.acquisition())
-        {
-            self.is_released = true;
-            let call = self.call.engine.clone().enter_again();
-            return release_in_background(call, self.lease.clone(), parked, timeout).await;
+
+        // Box the release of parked locks, so that the future of an ordinary call stays small.
+        let releasing = {
+            let parked = match self.pass_on(progress, remaining) {
+                Passed::All => return Ok(()),
+                Passed::AllExcept(others) => Some(others),
+                Passed::Nothing if how == Release::Background => {
+                    Unreleased::park(&self.call.engine, self.lease.acquisition().clone())
+                }
+                Passed::Nothing => None,
+            };
+            parked.map(|locks| {
+                self.is_released = true;
+                let call = self.call.engine.clone().enter_again();
+                boxed(locks.release(call, self.lease.clone(), timeout, how))
+            })
+        };
+        if let Some(releasing) = releasing {
+            return releasing.await;
         }
 
         let answer = self.send_release(timeout).await;
-        report(&self.call.engine, &self.lease, answer)
+        report(
+            &self.call.engine,
+            &self.lease,
+            self.lease.acquisition(),
+            answer,
+        )
     }
 
     /// Returns the timeout for a release.
@@ -394,11 +405,8 @@ impl Drop for LockGuard {
             let progress = self.call.engine.watchdog.unwatch(&self.lease);
             // Release even if the lease is lost. The call may still hold its other locks, or the
             // lock may still exist on a minority of the servers.
-            if !self
-                .lease
-                .end()
-                .is_ok_and(|remaining| self.pass_on(progress, remaining))
-            {
+            let passed = self.lease.end().map(|left| self.pass_on(progress, left));
+            if matches!(passed, Err(_) | Ok(Passed::Nothing)) {
                 self.call.engine.watchdog.release(self.acquisition());
             }
         }

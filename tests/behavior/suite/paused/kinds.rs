@@ -99,6 +99,13 @@ pub(super) async fn waiting_for_several_keys(cx: &Context, key: String) -> Prepa
     behind(holder, run(both(cx, &key).wait(TTL)))
 }
 
+pub(super) async fn handing_over_a_hot_key(cx: &Context, key: String) -> Prepared<'_> {
+    let holder = hold(cx.locks.lock(&key).wait(TTL)).await;
+    let pairs = ["b", "c", "d"].map(|other| [key.clone(), format!("{key}{other}")]);
+    let calls = pairs.map(|keys| run(cx.locks.lock_all(keys).wait(TTL)));
+    behind(holder, call(futures_util::future::try_join_all(calls)))
+}
+
 pub(super) async fn nesting(cx: &Context, key: String) -> Prepared<'_> {
     let inner = run(both(cx, &key).fencing_token(true));
     call(cx.locks.lock(key).run(inner))

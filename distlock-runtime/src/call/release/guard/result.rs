@@ -101,7 +101,12 @@ impl LockGuard {
             }
         }
 
-        match report(&self.call.engine, &self.lease, answer) {
+        match report(
+            &self.call.engine,
+            &self.lease,
+            self.lease.acquisition(),
+            answer,
+        ) {
             Err(NotReleased::Lost(reason)) => {
                 match &self.result {
                     Some(result) if result.fate() == Fate::Saved => result.mark_closed().await,

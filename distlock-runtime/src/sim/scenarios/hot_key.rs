@@ -1,0 +1,341 @@
+//! Tests calls with several keys, one of which is handed over within the process. The hot key is
+//! `m`, so `a` and `b` sort before it, and `x` and `y` sort after it.
+
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::{sleep, timeout};
+
+use super::recorder::Recorder;
+use super::several_keys::hold_until;
+use super::*;
+use crate::{LockRequest, Mode, Release};
+
+const WAIT: Duration = ms(5_000);
+
+fn with_hot(locks: &LockManager, other: &str) -> LockRequest {
+    locks.lock_all(["m", other]).wait(WAIT)
+}
+
+/// Runs `calls` while the hot key has a local queue. They receive the key at 10 ms.
+async fn behind_a_local_holder<T>(locks: &LockManager, calls: impl Future<Output = T>) -> T {
+    let guard = locks.lock("m").wait(WAIT).acquire().await.unwrap();
+    let release = async {
+        sleep(ms(10).saturating_sub(age())).await;
+        guard.release().await.unwrap();
+    };
+    tokio::join!(calls, release).0
+}
+
+async fn is_free(locks: &LockManager, key: &str) -> bool {
+    locks.status(key).await.unwrap().holders.is_empty()
+}
+
+#[test]
+fn the_hot_key_is_idle_only_before_the_first_call() {
+    scenario(async |other, store| {
+        let (locks, recorder) = Recorder::start(&store, true).await;
+        store.delay(ms(2));
+
+        let call = async |key| {
+            let guard = with_hot(&locks, key).acquire().await.unwrap();
+            let started = age();
+            assert_eq!(guard.lease().key(), "m");
+            assert_eq!(guard.lease().keys().count(), 2);
+            sleep(ms(5)).await;
+            guard.release().await.unwrap();
+            started
+        };
+        let calls = join_all(["a", "x", "b", "y"].map(call));
+        let starts = behind_a_local_holder(&locks, calls).await;
+        assert_eq!(starts, [12, 17, 22, 27].map(ms));
+
+        let requests = recorder.requests();
+        let mut requests: Vec<_> = requests.split(", ").collect();
+        requests.sort_unstable();
+        assert_eq!(requests, ["a", "b", "m", "x", "y"]);
+        drop(other.lock_all(requests).acquire().await.unwrap());
+    });
+}
+
+/// The request for `x` is in flight from 10 ms to 30 ms, and the key is parked afterwards.
+#[test]
+fn a_prefetched_key_refuses_no_call_in_this_process() {
+    let kinds: [fn(LockRequest) -> LockRequest; 5] = [
+        |it| it,
+        |it| it.mode(Mode::Read),
+        |it| it.release(Release::Background),
+        |it| it.wait(Duration::ZERO),
+        |it| it.wait(WAIT),
+    ];
+    for (kind, at) in kinds.into_iter().flat_map(|it| [(it, 11), (it, 40)]) {
+        scenario(async |locks, store| {
+            let bystander = async {
+                sleep(ms(9)).await;
+                store.delay(ms(20));
+                sleep(ms(at).saturating_sub(age())).await;
+
+                let _guard = kind(locks.lock("x")).acquire().await.unwrap();
+                assert!(age() < ms(at + 80), "{:?}", age());
+            };
+            let calls = try_join_all(["a", "x"].map(|it| with_hot(&locks, it).run(work(ms(200)))));
+            let both = async { tokio::join!(calls, bystander).0 };
+            behind_a_local_holder(&locks, both).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_prefetch_that_overtakes_a_request_does_not_refuse_it() {
+    scenario(async |locks, store| {
+        let bystander = async {
+            store.delay(ms(20));
+            let restore = async {
+                sleep(ms(1)).await;
+                store.delay(Duration::ZERO);
+            };
+            tokio::join!(locks.lock("x").run(work(ms(1))), restore).0
+        };
+        let calls = try_join_all(["a", "x"].map(|it| with_hot(&locks, it).run(work(ms(100)))));
+        let both = async { tokio::try_join!(calls, bystander) };
+        behind_a_local_holder(&locks, both).await.unwrap();
+    });
+}
+
+#[test]
+fn the_holders_function_can_lock_a_key_that_was_prefetched_for_the_next_call() {
+    scenario(async |locks, _| {
+        let first = with_hot(&locks, "a").run(async {
+            sleep(ms(5)).await;
+            assert!(!is_free(&locks, "x").await);
+            locks.lock("x").run(work(ms(5))).await
+        });
+        let both = async { tokio::try_join!(first, with_hot(&locks, "x").run(work(ms(5)))) };
+        behind_a_local_holder(&locks, both).await.unwrap();
+        assert_eq!(age(), ms(25));
+    });
+}
+
+#[test]
+fn a_prefetched_key_is_released_after_250_ms_even_if_its_call_is_paused() {
+    scenario(async |locks, _| {
+        let first = with_hot(&locks, "a").run(async {
+            sleep(ms(230)).await;
+            assert!(!is_free(&locks, "x").await);
+            sleep(ms(20)).await;
+            assert!(is_free(&locks, "x").await);
+            Ok::<_, LockError>(())
+        });
+
+        let mut paused = Box::pin(with_hot(&locks, "x").acquire());
+        let poll_once = async { timeout(ms(1), &mut paused).await.unwrap_err() };
+        let (first, _) =
+            behind_a_local_holder(&locks, async { tokio::join!(first, poll_once) }).await;
+        first.unwrap();
+        drop(paused.await.unwrap());
+    });
+}
+
+/// A call with another `ttl` can't take the hot key over, so the key goes back to the store.
+#[test]
+fn prefetched_keys_are_released_when_the_hot_key_leaves_the_process() {
+    scenario(async |locks, store| {
+        let other = manager(&store).await;
+        let rival = async {
+            sleep(ms(15)).await;
+            assert!(!is_free(&other, "x").await);
+            let _hot = other.lock("m").wait(WAIT).acquire().await?;
+            sleep(ms(1)).await;
+            other.lock("x").run(work(ms(50))).await
+        };
+
+        let calls = async {
+            tokio::try_join!(
+                with_hot(&locks, "a").run(work(ms(10))),
+                locks.lock("m").ttl(ms(9_000)).wait(WAIT).run(work(ms(10))),
+                with_hot(&locks, "x").run(work(ms(10))),
+                rival,
+            )
+        };
+        behind_a_local_holder(&locks, calls).await.unwrap();
+    });
+}
+
+#[test]
+fn a_dropped_waiter_releases_its_prefetched_key() {
+    // The request is in flight at 15 ms, and the key is parked at 50 ms.
+    for dropped_at in [15, 50] {
+        scenario(async |locks, store| {
+            let dropped = async {
+                sleep(ms(9)).await;
+                store.delay(ms(20));
+                let call = with_hot(&locks, "x").acquire();
+                assert!(timeout(ms(dropped_at - 9), call).await.is_err());
+
+                sleep(ms(40)).await;
+                assert!(is_free(&locks, "x").await);
+            };
+            let first = with_hot(&locks, "a").run(work(ms(200)));
+            let both = async { tokio::join!(first, dropped).0 };
+            behind_a_local_holder(&locks, both).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn calls_with_the_same_keys_keep_their_order_and_the_hot_key() {
+    for key in ["a", "x"] {
+        scenario(async |_, store| {
+            let (locks, recorder) = Recorder::start(&store, true).await;
+            store.delay(ms(1));
+
+            let call = async |_| {
+                let body = async { work(ms(5)).await.map(|()| age()) };
+                with_hot(&locks, key).run(body).await.unwrap()
+            };
+            let ends = behind_a_local_holder(&locks, join_all([(); 4].map(call))).await;
+            assert!(ends.is_sorted() && age() < ms(50), "{ends:?}");
+            assert_eq!(recorder.requests().matches('m').count(), 1);
+        });
+    }
+}
+
+/// Keeping a hot key that doesn't sort first could deadlock with the holder of the other key.
+#[test]
+fn a_call_whose_other_key_is_busy_keeps_the_hot_key_only_if_that_sorts_first() {
+    for (busy, next_ends) in [("a", 15), ("x", 110)] {
+        scenario(async |other, store| {
+            let locks = manager(&store).await;
+            let holder = async { Ok(hold_until(&other, busy, 100).await.await) };
+
+            let first = with_hot(&locks, busy).run(work(ms(5)));
+            let next = with_hot(&locks, "y").run(async { work(ms(5)).await.map(|()| age()) });
+            let calls = async { tokio::try_join!(holder, first, next) };
+            let ((), (), ended) = behind_a_local_holder(&locks, calls).await.unwrap();
+            assert_eq!(ended, ms(next_ends));
+        });
+    }
+}
+
+#[test]
+fn a_call_that_gives_up_names_the_busy_key() {
+    for busy in ["a", "x"] {
+        scenario(async |other, store| {
+            let locks = manager(&store).await;
+            let _holder = other.lock(busy).acquire().await.unwrap();
+
+            let outcome = behind_a_local_holder(&locks, with_hot(&locks, busy).acquire()).await;
+            assert!(matches!(outcome, Err(LockError::Busy { key, .. }) if key == busy));
+            assert_eq!(age(), WAIT);
+            drop(locks.lock("m").acquire().await.unwrap());
+        });
+    }
+}
+
+#[test]
+fn the_loss_of_either_key_stops_the_function() {
+    for (key, lost) in [("a", "a"), ("a", "m"), ("x", "m"), ("x", "x")] {
+        scenario(async |locks, store| {
+            let call = with_hot(&locks, key).run(async {
+                sleep(ms(60_000)).await;
+                assert!(store.lose(lost));
+                hang().await
+            });
+            let outcome = behind_a_local_holder(&locks, call).await;
+            assert!(matches!(outcome, Err(LockError::Lost { key, .. }) if key == lost));
+            drop(locks.lock_all(["m", key]).acquire().await.unwrap());
+        });
+    }
+}
+
+#[test]
+fn the_release_after_a_hand_over_reports_the_loss_of_the_other_key() {
+    scenario(async |locks, store| {
+        let first = with_hot(&locks, "x").run(async {
+            assert!(store.lose("x"));
+            work(ms(5)).await
+        });
+        let both = async { tokio::join!(first, with_hot(&locks, "y").run(work(ms(5)))) };
+        let (first, second) = behind_a_local_holder(&locks, both).await;
+        assert!(matches!(first, Err(LockError::Lost { key, .. }) if key == "x"));
+        second.unwrap();
+    });
+}
+
+#[test]
+fn however_a_call_ends_it_releases_only_its_other_key() {
+    #[derive(Clone, Copy)]
+    enum Ending {
+        Released,
+        InBackground,
+        Dropped,
+        ReleaseFails,
+        ReplyIsLost,
+    }
+    use Ending::{Dropped, InBackground, ReleaseFails, Released, ReplyIsLost};
+
+    for ending in [Released, InBackground, Dropped, ReleaseFails, ReplyIsLost] {
+        for key in ["a", "x"] {
+            scenario(async |locks, store| {
+                let first = async {
+                    let request = with_hot(&locks, key);
+                    let body = async {
+                        sleep(ms(5)).await;
+                        match ending {
+                            Dropped => hang().await?,
+                            ReleaseFails => store.fail(1),
+                            ReplyIsLost => store.drop_replies(1),
+                            Released | InBackground => {}
+                        }
+                        Ok::<_, LockError>(())
+                    };
+                    let _ = match ending {
+                        InBackground => Ok(request.release(Release::Background).run(body).await),
+                        _ => timeout(ms(20), request.run(body)).await,
+                    };
+                };
+                let next = with_hot(&locks, "y").run(async {
+                    assert!(age() <= ms(20));
+                    sleep(ms(20_000)).await;
+                    assert!(is_free(&locks, key).await);
+                    Ok::<_, LockError>(())
+                });
+
+                let both = async { tokio::join!(first, next).1 };
+                behind_a_local_holder(&locks, both).await.unwrap();
+            });
+        }
+    }
+}
+
+/// The first renewal is sent between 100 ms and 200 ms, and finds the other key released.
+#[test]
+fn a_late_renewal_of_the_other_key_does_not_stop_the_next_holder() {
+    scenario(async |locks, store| {
+        let request = |key| with_hot(&locks, key).ttl(ms(600));
+        let first = request("x").run(async {
+            sleep(ms(50)).await;
+            store.delay(ms(150));
+            sleep(ms(205).saturating_sub(age())).await;
+            store.delay(Duration::ZERO);
+            Ok::<_, LockError>(())
+        });
+
+        let holder = locks.lock("m").ttl(ms(600)).wait(WAIT).run(work(ms(10)));
+        tokio::try_join!(holder, first, request("y").run(work(ms(1_000)))).unwrap();
+    });
+}
+
+#[test]
+fn a_fenced_call_still_gets_one_token_for_all_its_keys() {
+    scenario(async |locks, _| {
+        let mut earlier = None;
+        for _ in 0..5 {
+            let guard = locks.lock("x").fencing_token(true).acquire().await.unwrap();
+            earlier = guard.lease().fencing_token();
+            guard.release().await.unwrap();
+        }
+
+        let call = with_hot(&locks, "x").fencing_token(true).acquire();
+        let guard = behind_a_local_holder(&locks, call).await.unwrap();
+        assert!(guard.lease().fencing_token() > earlier && earlier.is_some());
+    });
+}
