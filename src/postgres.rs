@@ -48,6 +48,24 @@
 //! If you use sqlx, call [`sqlx_hold!`] and [`sqlx_save!`] instead. They are macros so that they
 //! can use your own version of sqlx. With any other library, execute a [`Statement`].
 //!
+//! # Locking a key again in one transaction
+//!
+//! If a function takes its caller's transaction, that transaction still holds the lock after the
+//! function has returned. A later call in the same task reuses the lock, and receives its own lease
+//! and fencing token, under these conditions:
+//!
+//! - The earlier call has returned, and the transaction uses `READ COMMITTED`.
+//! - Both calls are readers, or both are exclusive. Neither attribute is idempotent or has
+//!   `permits`.
+//! - The transaction holds all of the attribute's keys, and not just some of them.
+//! - The parameter is a reference to a type that the attribute recognizes, such as
+//!   `Transaction<'_>`, `Tx<'_>` or the `DatabaseTransaction` of `sea-orm`, and the transaction
+//!   hasn't been moved between the calls.
+//!
+//! distlock recognizes a transaction by its address until the function calls [`hold`] or [`save`].
+//! If a new transaction takes the address of one that is still open, the function therefore starts,
+//! and `hold` fails with `LockError::WouldDeadlock` unless the old one rolls back within 250 ms.
+//!
 //! # What distlock does on the server
 //!
 //! `connect` fails if the database user can insert a lock but is missing another privilege on the

@@ -109,7 +109,9 @@ impl LockManagerBuilder {
     /// provider, install it before you call [`build`](Self::build). Otherwise, the first TLS
     /// connection installs `ring`, or fails if you chose the `*-no-provider` features.
     ///
-    /// The scheme is case-insensitive. Whitespace and quotes around the URL are ignored.
+    /// The scheme is case-insensitive. Whitespace and quotes around the URL are ignored. So are the
+    /// well-known parameters of other Redis, PostgreSQL and MySQL clients, but any other unknown
+    /// parameter is normally an error.
     ///
     /// # PostgreSQL
     ///

@@ -28,6 +28,10 @@ use crate::{LockError, LostReason};
 ///
 /// Execute it inside your transaction. If you execute it on a pool, or on a connection outside a
 /// transaction, it succeeds but doesn't protect anything.
+///
+/// The statement fails with SQLSTATE `DL001` if the lock has been lost, isn't in the transaction's
+/// snapshot or belongs to another transaction. It fails with `DL002` if the key already has a
+/// result.
 #[must_use = "the statement does nothing until you execute it in your transaction"]
 pub struct Statement {
     sql: &'static str,
