@@ -123,6 +123,9 @@ impl Schedule {
     /// The delay between attempts starts at 10 s and doubles each time. It is shortened if the
     /// attempts wouldn't otherwise fit into the available time. Other processes wait up to 5 s less
     /// than the process where the attempt failed, so that they retry first.
+    ///
+    /// If a deployment removes the due time from the schedule, the retry is dropped. The job is
+    /// reported as failed five minutes after the retry was due.
     pub fn attempts(self, attempts: u32) -> Schedule {
         Schedule { attempts, ..self }
     }
