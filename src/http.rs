@@ -86,7 +86,8 @@ const NAME: &str = "distlock http";
 ///
 /// Unless the response has axum 0.8's body type, the layer neither saves streams nor forwards
 /// trailers. If a response has a `Content-Length`, the layer reads the whole body before it
-/// responds. A retry that arrives while a stream is being recorded receives 409.
+/// responds. A retry that arrives while a stream is being recorded receives 409. A request's
+/// trailers reach the handler only if the request has axum's body type.
 ///
 /// If the client of a stream disconnects, the layer keeps recording the stream until
 /// [`max_hold`](Self::max_hold), or for one [`ttl`](Self::ttl) if there is no `max_hold`. It then
