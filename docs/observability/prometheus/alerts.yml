@@ -1,5 +1,5 @@
 # Prometheus alerting rules for distlock. Adjust the thresholds to suit your service. See
-# docs/reference/troubleshooting.md for what to do about each alert.
+# docs/reference/troubleshooting.md for the repair procedures.
 #
 #   promtool check rules docs/observability/prometheus/alerts.yml
 #   promtool test rules docs/observability/prometheus/alerts_test.yml
