@@ -166,14 +166,14 @@
 //!
 //! | Feature | Adds |
 //! |---|---|
-//! | `idempotent` (default) | saved results, `#[once]`, `#[scheduled]`, and deserializing a [`Config`] with serde |
+//! | `idempotent` (default) | saved results, `#[once]`, `#[scheduled]`, tickets, and deserializing a [`Config`] with serde |
 //! | `file` (default) | `file://` URLs, for processes on the same machine |
 //! | `postgres`, `mysql`, `etcd`, `kubernetes` | the store of that name. Each enables `tls`. `mysql` also supports MariaDB |
 //! | `zookeeper`, `zookeeper-tls` | ZooKeeper, without and with TLS |
 //! | `tls` | `rediss://` URLs, using rustls and ring |
 //! | `tls-no-provider`, `postgres-no-provider`, `mysql-no-provider`, `etcd-no-provider`, `kubernetes-no-provider`, `zookeeper-tls-no-provider` | the same features without ring. TLS then uses the rustls provider that your application installs |
-//! | `cron` | cron expressions and time zones for scheduled jobs |
-//! | `tower` | the `http` module, and an implementation of axum's `IntoResponse` for [`LockError`] |
+//! | `cron` | cron expressions and time zones for scheduled jobs. Enables `idempotent` |
+//! | `tower` | the `http` module, and an implementation of axum's `IntoResponse` for [`LockError`]. Enables `idempotent` |
 //! | `metrics-0_25`, `metrics` | counters and histograms for version 0.25 or 0.24 of the `metrics` crate, respectively. Choose the version that your exporter uses |
 //! | `test-util` | in-memory locks that fail on demand, simulated crashes, virtual time, and `assert_locked!` |
 //! | `conformance` | the tests that every store must pass |
@@ -181,6 +181,22 @@
 //! Building ring requires a C compiler, so you need one for `tls` and for every feature that
 //! enables `tls`. Both ZooKeeper TLS features also build `aws-lc-sys`, which requires a C compiler
 //! as well.
+//!
+//! # Types from other crates
+//!
+//! Parts of this API use types from other crates. The major versions listed here are covered by the
+//! promises in `docs/upgrading.md#compatibility-promises`.
+//!
+//! | Crate | If you use another major version |
+//! |---|---|
+//! | `tokio` 1, `serde` 1 | You still need a Tokio 1 runtime, and your types must also implement serde 1's traits |
+//! | `redis` 1 | Connect with a URL instead of `redis_client` |
+//! | `tokio-postgres` 0.7, `sqlx` 0.8 and 0.9 | Execute `hold_statement` and `save_statement` in your transaction |
+//! | `http` 1, `http-body` 1, `bytes` 1, `tower-layer` 0.3, `tower-service` 0.3 | The HTTP layer won't work. Put `#[once]` on a function that your handler calls |
+//! | `axum-core` 0.5 (axum 0.8) | Build error responses from `http_status` and `retry_after`. The HTTP layer can't record streamed responses |
+//! | `futures-core` 0.3 | Call `LockList::next_lock` or `into_vec`. A custom store needs 0.3 to list locks |
+//! | `rustls` 0.23 | distlock won't see your crypto provider. Use the features that don't end in `-no-provider` |
+//! | `tracing` 0.1, `metrics` 0.24 and 0.25 | You may receive nothing from distlock. Get lock events from the builder's `listener` |
 //!
 //! # The manual
 //!

@@ -481,7 +481,9 @@ impl LockManagerBuilder {
     /// record that the attempt started) for as long as the call's result.
     ///
     /// `rediss://` requires one of the `redis` crate's TLS features. If the client has its own
-    /// certificates, choose a feature for Tokio, such as `tokio-rustls-comp`.
+    /// certificates, choose a feature for Tokio, such as `tokio-rustls-comp`. With TLS, use `redis`
+    /// 1.2.1 or later, because in earlier versions a busy connection can stall until its requests
+    /// time out.
     ///
     /// distlock overrides some of the client's TCP settings so that it can detect a broken
     /// connection early.
