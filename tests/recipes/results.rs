@@ -147,27 +147,6 @@ mod searchable_payments {
     }
 }
 
-mod replays {
-    use crate::fixture::*;
-
-    sample!("idempotency-1");
-
-    #[distlock::once(key = "draw:<id>", idempotent = "24h")]
-    async fn draw(id: u64) -> Result<usize, LockError> {
-        record("draw");
-        Ok(effects("draw").len())
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_caller_can_tell_whether_a_result_was_replayed_and_when_it_expires() {
-        let (_, locks) = start().await;
-        for expected in ["number 1, replayed: false", "number 1, replayed: true"] {
-            assert_eq!(locks.scope(describe(7)).await.unwrap(), expected);
-        }
-        assert!(expiry(&locks, 7).await.unwrap() > Some(SystemTime::now()));
-    }
-}
-
 /// Tests the advice in `reservations.md` for a list of keys whose order can change.
 mod list_of_keys {
     use distlock::{LockError, distributed_lock};

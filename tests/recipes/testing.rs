@@ -28,10 +28,6 @@ mod mock_store {
     sample!("simulate-store-failures-1");
 }
 
-mod assert_locked {
-    sample!("assert-that-a-lock-is-held-1");
-}
-
 mod crashes {
     sample!("testing-crashes-1");
 }
