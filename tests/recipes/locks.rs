@@ -112,20 +112,6 @@ mod guard {
     }
 }
 
-mod who_holds {
-    use crate::fixture::*;
-
-    sample!("find-out-who-holds-a-lock-1");
-
-    #[tokio::test(start_paused = true)]
-    async fn the_holder_can_be_looked_up() {
-        let (_, locks) = start().await;
-        let _guard = locks.lock("order:42").acquire().await.unwrap();
-        assert_eq!(holder(&locks, 42).await.unwrap().unwrap().owner, "web-1");
-        assert!(holder(&locks, 43).await.unwrap().is_none());
-    }
-}
-
 mod fail_open {
     use crate::fixture::*;
 

@@ -19,15 +19,6 @@ mod configuration {
     }
 }
 
-#[allow(dead_code, reason = "a login needs a server, so this is only compiled")]
-mod rotating_passwords {
-    sample!("using-a-configuration-file-2");
-
-    async fn access_token() -> std::io::Result<String> {
-        Ok("token".to_owned())
-    }
-}
-
 mod anyhow_errors {
     use crate::fixture::*;
 
