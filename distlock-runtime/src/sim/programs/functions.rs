@@ -57,7 +57,7 @@ macro_rules! rows {
         })*
 
         /// The functions, with the simplest ones first.
-        pub(super) static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| vec![$(Row {
+        pub(in crate::sim::programs) static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| vec![$(Row {
             name: stringify!($name),
             attributes: vec![$(Attribute::parse(stringify!($($word)*))),+],
             entry: entry!($shape $name),

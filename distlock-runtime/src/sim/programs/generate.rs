@@ -3,6 +3,8 @@
 //! A program is tiny, and its keys often coincide. Each program uses only some of the features, so
 //! that those few meet each other often.
 
+mod hot_key;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,11 +21,13 @@ use crate::store::LockMode;
 
 const FUNCTIONS: usize = 3;
 
-/// Generates the program for `choices`. `seed` selects its theme.
-pub(super) fn program(seed: u64, choices: &mut Choices) -> Program {
+/// Generates the program for `choices`.
+pub(super) fn program(theme: Theme, choices: &mut Choices) -> Program {
+    let has_hot_key = matches!(theme, Theme::HotKey(_));
     let mut generator = Generator {
+        hot_key: has_hot_key.then(|| hot_key::template(choices.chance(40))),
         choices,
-        theme: Theme::of(seed),
+        theme,
         functions: Vec::new(),
     };
     generator.program()
@@ -38,9 +42,19 @@ struct Place {
     depth: u32,
 }
 
+impl Place {
+    const TASK: Place = Place {
+        is_in_function: false,
+        is_blocking: false,
+        depth: 0,
+    };
+}
+
 struct Generator<'a> {
     choices: &'a mut Choices,
     theme: Theme,
+    /// The key that most calls need, if that is the theme.
+    hot_key: Option<Template>,
     functions: Vec<Arc<Function>>,
 }
 
@@ -52,7 +66,10 @@ impl Generator<'_> {
         }
 
         let crowd = self.weight(Feature::Crowds, 25);
-        let tasks = self.list(&[100, 95, 65 + crowd, 45 + crowd], 10, Generator::task);
+        let mut tasks = self.list(&[100, 95, 65 + crowd, 45 + crowd], 10, Generator::task);
+        if self.hot_key.is_some() {
+            tasks.extend(self.crowd());
+        }
         let faults = self.weight(Feature::Faults, 1);
 
         Program {
@@ -68,11 +85,18 @@ impl Generator<'_> {
         }
     }
 
-    fn function(&mut self) -> Function {
+    fn row(&mut self) -> &'static Row {
+        if self.hot_key.is_some() {
+            return self.hot_row();
+        }
+
         let is_accepted = |row: &&Row| self.theme.accepts(self.functions.len(), row);
         let rows: Vec<_> = ROWS.iter().filter(is_accepted).collect();
-        let row = self.choices.one_of(&rows);
+        self.choices.one_of(&rows)
+    }
 
+    fn function(&mut self) -> Function {
+        let row = self.row();
         let place = Place {
             is_in_function: true,
             is_blocking: row.is_blocking(),
@@ -84,6 +108,9 @@ impl Generator<'_> {
         let levels = (0..3).map(|at| self.level(at, attribute(at), place));
         let mut levels: Vec<_> = levels.collect();
         levels.truncate(row.attributes.len());
+        if let Some(hot) = self.hot_key {
+            self.assign_keys(hot, &mut levels);
+        }
 
         let uses_builder = self.choices.chance(25) && levels.len() == 1 && !row.is_blocking();
         Function {
@@ -144,6 +171,10 @@ impl Generator<'_> {
 
     /// Chooses a key. Keys with a different `index` usually differ.
     fn template(&mut self, index: usize) -> Template {
+        if let Some(hot) = self.hot_key {
+            return self.hot_template(hot);
+        }
+
         let shift = self.choices.weighted(&[7, 2, 1]);
         let parameters = self.weight(Feature::Parameters, 1);
         let parameter = self.choices.weighted(&[2, parameters, parameters]);
@@ -155,20 +186,22 @@ impl Generator<'_> {
     }
 
     fn task(&mut self) -> Task {
-        let place = Place {
-            is_in_function: false,
-            is_blocking: false,
-            depth: 0,
-        };
-
         Task {
             process: self.choices.weighted(&[3, 2, 1]),
             start: self.start(),
-            arguments: Arguments {
-                id: self.choices.weighted(&[3, 1]),
-                amount: self.choices.weighted(&[3, 1]),
-            },
-            steps: self.steps(place),
+            arguments: self.arguments(),
+            steps: self.steps(Place::TASK),
+        }
+    }
+
+    fn arguments(&mut self) -> Arguments {
+        if self.hot_key.is_some() {
+            return self.hot_arguments();
+        }
+
+        Arguments {
+            id: self.choices.weighted(&[3, 1]),
+            amount: self.choices.weighted(&[3, 1]),
         }
     }
 
@@ -275,15 +308,10 @@ impl Generator<'_> {
     /// Chooses a call to one of the functions generated so far. Blocking code can't call an async
     /// function.
     fn invocation(&mut self, place: Place) -> Option<Invocation> {
-        let distance = self.choices.weighted(&[6, 2, 1]);
-        let failures = self.weight(Feature::Failures, 1);
-        let ending = (self.choices).weighted(&[8, 4 * failures, failures, failures]);
-        let endings = [
-            Ending::Succeeds,
-            Ending::Fails,
-            Ending::Declines,
-            Ending::Panics,
-        ];
+        // The crowd already calls the last function.
+        let distances = self.hot_key.map_or([6, 2, 1], |_| [1, 2, 3]);
+        let distance = self.choices.weighted(&distances);
+        let ending = self.ending();
 
         let function = self
             .functions
@@ -291,10 +319,18 @@ impl Generator<'_> {
             .checked_sub(1)?
             .saturating_sub(distance);
         let is_callable = !place.is_blocking || self.functions[function].row.is_blocking();
-        is_callable.then_some(Invocation {
-            function,
-            ending: endings[ending],
-        })
+        is_callable.then_some(Invocation { function, ending })
+    }
+
+    fn ending(&mut self) -> Ending {
+        let failures = self.weight(Feature::Failures, 1);
+        let endings = [
+            Ending::Succeeds,
+            Ending::Fails,
+            Ending::Declines,
+            Ending::Panics,
+        ];
+        endings[(self.choices).weighted(&[8, 4 * failures, failures, failures])]
     }
 
     fn guard(&mut self) -> Guard {
@@ -358,10 +394,17 @@ impl Generator<'_> {
     }
 
     fn start(&mut self) -> Duration {
+        if self.hot_key.is_some() {
+            return self.hot_start();
+        }
         self.millis(&[0, 0, 0, 5, 100, 700, 1_500, 3_200, 6_000, 12_000, 30_000])
     }
 
     fn work(&mut self) -> Duration {
+        if self.hot_key.is_some() {
+            return self.hot_work();
+        }
+
         let long = self.weight(Feature::LongWork, 1);
         let weights = [8, 16, 16, 10, 12 * long, 8 * long, long];
         let millis = [0, 100, 700, 2_500, 6_000, 12_000, 70_000];

@@ -202,6 +202,7 @@ impl Display for Template {
             None => "",
             Some(Parameter::Id) => ":<id>",
             Some(Parameter::Amount) => "/<amount>",
+            Some(Parameter::Neighbour) => ":<amount>",
         };
         write!(f, "\"{}{parameter}\"", self.prefix)
     }

@@ -95,6 +95,8 @@ pub(super) struct Template {
 pub(super) enum Parameter {
     Id,
     Amount,
+    /// The amount, in the place of an ID, so that a call can name the key of another call.
+    Neighbour,
 }
 
 /// The arguments of a call, which it passes on to the calls that it makes.
@@ -238,6 +240,7 @@ impl Template {
             None => prefix.to_string(),
             Some(Parameter::Id) => format!("{prefix}:{}", arguments.id),
             Some(Parameter::Amount) => format!("{prefix}/{}", arguments.amount),
+            Some(Parameter::Neighbour) => format!("{prefix}:{}", arguments.amount),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::theme::{FIXED_SEEDS, Theme};
 use super::{generate, table, world};
 use crate::sim::link::Flaw;
 use crate::sim::search::choices::Choices;
@@ -9,22 +10,34 @@ use crate::sim::search::{Search, Verdict};
 
 const SEARCH: Search = Search {
     test: "sim::programs::search::no_program",
-    fixed_seeds: 5_000,
-    describe: |seed, choices| generate::program(seed, choices).to_string(),
-    run: |seed, choices| run(seed, choices, None),
+    fixed_seeds: FIXED_SEEDS,
+    describe: |seed, choices| generate::program(Theme::of(seed), choices).to_string(),
+    run: |seed, choices| run(Theme::of(seed), seed, choices, None),
 };
 
-fn run(seed: u64, choices: &mut Choices, flaw: Option<Flaw>) -> Verdict {
-    world::run(&Arc::new(generate::program(seed, choices)), seed, flaw)
+const HOT_KEY: Search = Search {
+    test: "sim::programs::search::no_crowd",
+    fixed_seeds: 400,
+    describe: |seed, choices| generate::program(Theme::hot_key(seed), choices).to_string(),
+    run: |seed, choices| run(Theme::hot_key(seed), seed, choices, None),
+};
+
+fn run(theme: Theme, seed: u64, choices: &mut Choices, flaw: Option<Flaw>) -> Verdict {
+    world::run(&Arc::new(generate::program(theme, choices)), seed, flaw)
 }
 
 fn run_seed(seed: u64, flaw: Option<Flaw>) -> Verdict {
-    run(seed, &mut Choices::random(seed), flaw)
+    run(Theme::of(seed), seed, &mut Choices::random(seed), flaw)
 }
 
 #[test]
 fn no_program_breaks_a_promise() {
     SEARCH.check();
+}
+
+#[test]
+fn no_crowd_on_a_hot_key_breaks_a_promise() {
+    HOT_KEY.check();
 }
 
 /// A combination of options tests nothing if its calls are always rejected.

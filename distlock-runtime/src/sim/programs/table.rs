@@ -8,6 +8,8 @@
 #![allow(unused_variables, reason = "only some attributes read `amount`")]
 #![allow(clippy::used_underscore_binding, clippy::large_futures)]
 
+pub(super) mod hot_key;
+
 use std::pin::Pin;
 use std::sync::LazyLock;
 

@@ -1,7 +1,7 @@
 //! Chooses which features and functions a seed's program favours.
 //!
 //! Most seeds use a random half of the features. Some faults need five or six particular steps in a
-//! row, which that almost never produces. A third of the seeds therefore concentrate on one theme.
+//! row, which that almost never produces. The other seeds therefore concentrate on one theme.
 
 use super::functions::Row;
 
@@ -42,7 +42,13 @@ pub(super) enum Theme {
     Doubts,
     /// Keys in doubt, whose lookups compete for one limit.
     Limits,
+    /// Calls with several keys that queue for one of them. The bits select features, as in `Random`.
+    HotKey(u64),
 }
+
+/// The seeds below this one never have the theme `HotKey`. The gate runs them, and has a separate
+/// test for that theme.
+pub(super) const FIXED_SEEDS: u64 = 5_000;
 
 impl Theme {
     pub(super) fn of(seed: u64) -> Theme {
@@ -50,9 +56,15 @@ impl Theme {
             1 => Theme::Limits,
             4 => Theme::NestedModes,
             7 => Theme::MovedAttempts,
+            9 if seed >= FIXED_SEEDS => Theme::hot_key(seed),
             11 => Theme::Doubts,
-            _ => Theme::Random(fastrand::Rng::with_seed(!seed).u64(..)),
+            _ => Theme::Random(random_bits(seed)),
         }
+    }
+
+    pub(super) fn hot_key(seed: u64) -> Theme {
+        let always = 1 << Feature::Nesting as u32 | 1 << Feature::Guards as u32;
+        Theme::HotKey(random_bits(seed) | always)
     }
 
     /// Returns the factor for the weights of `feature`, which is zero if the program doesn't use it.
@@ -62,7 +74,9 @@ impl Theme {
         };
 
         match (self, feature) {
-            (Theme::Random(bits), _) => u32::from(bits >> feature as u32 & 1 == 1),
+            (Theme::Random(bits) | Theme::HotKey(bits), _) => {
+                u32::from(bits >> feature as u32 & 1 == 1)
+            }
             (Theme::NestedModes, Joins) | (Theme::MovedAttempts, Moves) => 6,
             (Theme::MovedAttempts, LongWork)
             | (Theme::Doubts, Failures)
@@ -83,7 +97,7 @@ impl Theme {
         let is_plain = is_simple && !is_plain.into_iter().any(|word| top.has(word));
 
         match self {
-            Theme::Random(_) => true,
+            Theme::Random(_) | Theme::HotKey(_) => true,
             Theme::NestedModes if index == 1 => is_plain && top.has("mode=read"),
             Theme::NestedModes => is_plain && top.has("keys") && !top.has("mode=read"),
             Theme::MovedAttempts if index == 0 => is_simple && top.has("recover"),
@@ -96,4 +110,9 @@ impl Theme {
             }
         }
     }
+}
+
+/// Uses its own random stream, so that the bits don't depend on the program's choices.
+fn random_bits(seed: u64) -> u64 {
+    fastrand::Rng::with_seed(!seed).u64(..)
 }

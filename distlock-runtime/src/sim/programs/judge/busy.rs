@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use super::Judge;
 use super::users::{GRACE, Need, User, UserRecord};
+use super::{Judge, SeenLease};
 use crate::sim::age;
 use crate::sim::search::manual::{Excuse, Promise};
 use crate::store::LockMode;
@@ -117,8 +117,46 @@ impl Judge {
             return calls.any(|it| self.call(it).moved.is_some());
         }
 
+        if is_same_manager && self.awaits_earlier_key(other, need, refused.since) {
+            return false;
+        }
+
         let is_own_past = is_same_manager && other.precedes(user) && !other.is_detached;
         !is_own_past && other.end() + GRACE >= refused.since
+    }
+
+    /// Returns whether `waiter` has been waiting since `since` for a key that sorts before `need`.
+    ///
+    /// Its turn for `need` hasn't come then. If it has acquired that key early, it has to give the key
+    /// to any other call of its lock manager.
+    fn awaits_earlier_key(&self, waiter: &UserRecord, need: &Need, since: Duration) -> bool {
+        let Some(call) = waiter.call.map(|it| self.call(it)) else {
+            return false;
+        };
+        // Other calls can have held the key already, for their callers or without their function.
+        let is_plain = waiter.caller.is_none()
+            && need.level == 0
+            && call.function.levels.len() == 1
+            && call.function.levels[0].keep().is_none();
+        let is_waiting = waiter.started.is_none() && !call.is_abandoned;
+        if !is_plain || !is_waiting || self.was_disrupted(call.user) {
+            return false;
+        }
+
+        let mut earlier = waiter.needs.iter().filter(|it| it.key < need.key);
+        earlier.any(|it| self.has_had_one_writer(&it.key, since))
+    }
+
+    /// Returns whether one function has been running with `key` as its exclusive lock since `since`.
+    fn has_had_one_writer(&self, key: &str, since: Duration) -> bool {
+        self.users_of_key(key).any(|(user, need)| {
+            let call = user.call.map(|it| self.call(it));
+            let lease = call.and_then(|it| it.leases.get(need.level));
+            need.mode == LockMode::Exclusive
+                && user.started.is_some_and(|it| it <= since)
+                && call.is_some_and(|it| it.finished.is_none() && !it.is_abandoned)
+                && lease.is_some_and(SeenLease::is_held)
+        })
     }
 
     /// Returns whether `other` can block a request for a permit on its own. Each of its lookups takes
