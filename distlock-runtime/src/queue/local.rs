@@ -190,8 +190,12 @@ impl LocalQueues {
         );
         drop(queues);
 
-        queue.waiting.fetch_add(1, Ordering::Relaxed);
-        LocalWaiter { queue }
+        LocalWaiter::new(queue)
+    }
+
+    /// Joins a new queue for `key` that no other caller can join.
+    pub(crate) fn join_private(self: &Arc<Self>, key: &Key) -> LocalWaiter {
+        LocalWaiter::new(Arc::new(LocalQueue::new(self.clone(), queue_id(key))))
     }
 }
 
@@ -298,6 +302,14 @@ impl LocalQueue {
             .is_some_and(|lease| lease.lost_for() > MAX_SILENCE)
     }
 
+    /// Returns `false` if the queue is stuck, or will be soon because its holder has lost its lock.
+    pub(crate) fn is_moving(&self) -> bool {
+        let is_holding = self.due.load(Ordering::Relaxed) == u64::MAX;
+        let holder = self.held.lock().as_ref().and_then(WeakLease::upgrade);
+        let is_lost = holder.is_some_and(|lease| !lease.is_held() && !lease.has_ended());
+        !(self.is_stuck() || is_holding && is_lost)
+    }
+
     /// Records that the caller at the front holds the lock. Clears the deadline for the caller's
     /// next action, because its function may run indefinitely.
     pub(crate) fn held_by(&self, lease: &Lease) {
@@ -382,6 +394,11 @@ pub(crate) struct LocalWaiter {
 }
 
 impl LocalWaiter {
+    fn new(queue: Arc<LocalQueue>) -> LocalWaiter {
+        queue.waiting.fetch_add(1, Ordering::Relaxed);
+        LocalWaiter { queue }
+    }
+
     /// Tries to move to the front without waiting. Returns the waiter as the error if it has to
     /// wait.
     pub(crate) fn front_at_once(self, mode: LockMode) -> Result<Front, LocalWaiter> {

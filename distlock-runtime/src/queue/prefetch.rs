@@ -10,7 +10,8 @@
 //! # Invariants
 //!
 //! - A key has at most one prefetch.
-//! - A prefetch is never renewed, and the watchdog releases it on time even if its call isn't polled.
+//! - A prefetch is never renewed. Once it is parked, the watchdog releases it on time, even if its call
+//!   isn't polled or its runtime is blocked.
 //! - A prefetch gives way to every other call in this process. Cancelling it registers a pending
 //!   release, which the other call then waits for.
 

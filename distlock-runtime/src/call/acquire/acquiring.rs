@@ -50,6 +50,8 @@ pub(super) struct Acquiring<'a> {
     pub(super) deadline: Time,
     /// The local queue, once the call is at its front.
     pub(super) front: Option<Arc<LocalQueue>>,
+    /// Whether the call joins the store's queue on its own, like a caller in another process.
+    pub(super) skips_local_queue: bool,
 }
 
 impl<'a> Acquiring<'a> {
@@ -70,6 +72,7 @@ impl<'a> Acquiring<'a> {
             started,
             deadline,
             front: None,
+            skips_local_queue: false,
         }
     }
 

@@ -33,7 +33,7 @@ use super::claim::{NoLock, Refused, accept, granted};
 use crate::base::erased::boxed;
 use crate::call::engine::{Engine, RETRY_PAUSE};
 use crate::lease::Lease;
-use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait};
+use crate::queue::{Front, HandOver, HandOvers, LocalQueue, LocalWaiter, PassedLock, StoreWait};
 use crate::request::{Acquisition, Request};
 
 impl Acquiring<'_> {
@@ -63,13 +63,7 @@ impl Acquiring<'_> {
             self.call.begin_to_wait(request)?;
         }
 
-        let front = match self
-            .call
-            .engine
-            .queues
-            .join(request.keys.first())
-            .front_at_once(request.settings.mode)
-        {
+        let front = match self.join_queue().front_at_once(request.settings.mode) {
             Ok(front) => front,
             // Box the slow paths to keep the future small.
             Err(waiter) => boxed(self.reach_front(waiter)).await?,
@@ -102,6 +96,15 @@ impl Acquiring<'_> {
         }
 
         Ok((lease, front.zip(Some(hand_overs))))
+    }
+
+    fn join_queue(&self) -> LocalWaiter {
+        let (queues, key) = (&self.call.engine.queues, self.request().keys.first());
+        if self.skips_local_queue {
+            queues.join_private(key)
+        } else {
+            queues.join(key)
+        }
     }
 
     /// Acquires the lock through a hand-over from the previous caller, with one plain attempt, or

@@ -59,19 +59,22 @@ impl Acquiring<'_> {
             return Ok((boxed(self.wait_for_each_or_result()).await?, None));
         };
 
-        match boxed(self.wait_for_turn(hot)).await? {
-            Turn::Granted(lease, front) => Ok((lease, front)),
+        let hot_key = Some(hot.key);
+        let lease = match boxed(self.wait_for_turn(hot)).await? {
+            Turn::Granted(lease, front) => return Ok((lease, front)),
             Turn::MustWait { first, busy } => {
                 let held = Vec::from_iter(first.map(|first| *first));
-                Ok((boxed(self.wait_in_order(held, busy)).await?, None))
+                boxed(self.wait_in_order(held, busy, hot_key)).await?
             }
-        }
+            Turn::StartOver => boxed(self.wait_for_each(hot_key)).await?,
+        };
+        Ok((lease, None))
     }
 
     async fn wait_for_each_or_result(&mut self) -> Result<Lease, NoLock> {
         let engine = self.call.engine.clone();
         let request = self.request();
-        let waiting = boxed(self.wait_for_each());
+        let waiting = boxed(self.wait_for_each(None));
         if request.result_key().is_none() {
             return waiting.await;
         }
@@ -87,14 +90,15 @@ impl Acquiring<'_> {
         .0
     }
 
-    /// Acquires the locks, following the steps in the module documentation.
-    async fn wait_for_each(&mut self) -> Result<Lease, NoLock> {
+    /// Acquires the locks, following the steps in the module documentation. The call has already had
+    /// its turn in the local queue of `hot_key`.
+    async fn wait_for_each(&mut self, hot_key: Option<&Key>) -> Result<Lease, NoLock> {
         let busy = match self.try_first().await? {
             FirstAttempt::Granted(lease) => return Ok(lease),
             FirstAttempt::MustWait(Refused::Held(refusal)) => refusal.index,
             FirstAttempt::MustWait(_) => 0,
         };
-        boxed(self.wait_in_order(Vec::new(), busy)).await
+        boxed(self.wait_in_order(Vec::new(), busy, hot_key)).await
     }
 
     /// Repeats steps 2 and 3 until they succeed. `held` are the first locks, which the call already
@@ -103,6 +107,7 @@ impl Acquiring<'_> {
         &mut self,
         mut held: Vec<LockGuard>,
         busy: usize,
+        hot_key: Option<&Key>,
     ) -> Result<Lease, NoLock> {
         self.call.lane = Lane::Waiter;
         // Stop counting this call against `max_waiters`, because the wait for each key is counted
@@ -111,7 +116,10 @@ impl Acquiring<'_> {
 
         let mut pauses = self.request().settings.backoff.pauses();
         loop {
-            if let Some(lease) = self.acquire_in_order(take(&mut held), busy).await? {
+            if let Some(lease) = self
+                .acquire_in_order(take(&mut held), busy, hot_key)
+                .await?
+            {
                 return Ok(lease);
             }
 
@@ -130,11 +138,12 @@ impl Acquiring<'_> {
         &mut self,
         mut parts: Vec<LockGuard>,
         mut busy: usize,
+        hot_key: Option<&Key>,
     ) -> Result<Option<Lease>, NoLock> {
         let keys = &self.request().keys;
         for key in keys.iter().skip(parts.len()) {
             // Leave the front of the key's local queue, because this lock is never handed over.
-            let (part, _) = self.wait_for_part(key).await?;
+            let (part, _) = self.wait_for_part(key, hot_key == Some(key)).await?;
             parts.push(part);
 
             let tries_early = parts.len() > busy && self.may_try_early();
@@ -160,6 +169,7 @@ impl Acquiring<'_> {
     pub(super) async fn wait_for_part(
         &self,
         key: &Key,
+        skips_local_queue: bool,
     ) -> Result<(LockGuard, Option<(Front, HandOvers)>), NoLock> {
         let engine = &self.call.engine;
         // Allow at least 1 ms, so that the call can acquire an available lock even after its
@@ -168,6 +178,7 @@ impl Acquiring<'_> {
         let acquisition =
             Acquisition::new(Arc::new(self.request().while_waiting(key.clone().into())));
         let mut part = Acquiring::new(engine.clone().enter()?, &acquisition, Some(left));
+        part.skips_local_queue = skips_local_queue;
         let (lease, front) = boxed(part.wait_for_one()).await?;
         let part = LockGuard::new(part.call, lease, None);
 

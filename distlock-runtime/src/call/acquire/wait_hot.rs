@@ -10,7 +10,9 @@
 //! 4. It combines all its locks into one lease, without a request. When the call ends, it hands the
 //!    hot key over and releases the others (`release/guard/hand_over.rs`).
 //!
-//! If the other keys are busy in step 3, the call continues in `wait_all.rs`.
+//! If step 3 fails, the call continues in `wait_all.rs`. It keeps the hot key if that sorts first and
+//! the others are merely busy. Otherwise, it later waits for the hot key in the store's queue, so that
+//! it doesn't pass through the local queue twice.
 //!
 //! Prefetched keys aren't acquired in the usual order, but they can't cause a deadlock. They are
 //! released when the hot key leaves this process, when the time for hand-overs has run out, or when
@@ -36,7 +38,7 @@ use crate::types::key::{Key, Keys};
 
 /// The only key of a call that has a local queue.
 pub(super) struct HotKey<'a> {
-    key: &'a Key,
+    pub(super) key: &'a Key,
     others: Keys,
     upcoming: Arc<Upcoming>,
 }
@@ -44,14 +46,28 @@ pub(super) struct HotKey<'a> {
 /// The outcome of a call's turn in the hot key's queue.
 pub(super) enum Turn {
     Granted(Lease, Option<(Front, HandOvers)>),
-    /// The call has to wait for its locks one at a time.
+    /// Another lock is busy, so the call has to wait for its locks one at a time.
     MustWait {
         /// The hot key's lock, if it sorts first. The call may then keep it while it waits.
         first: Option<Box<LockGuard>>,
         /// The index of the lock that was busy.
         busy: usize,
     },
+    /// The store has failed or is slow, and the call holds nothing.
+    StartOver,
 }
+
+/// The outcome of step 3.
+enum Others {
+    Granted(Unwatched),
+    /// The lock at this index of the call's keys is busy.
+    Busy(usize),
+    Failed,
+}
+
+/// How long a call keeps the hot key while it waits for the store to grant its other keys. They may be
+/// on a shard that has stopped responding.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// Locks that aren't being renewed, because they are about to become part of another lease.
 type Unwatched = (Acquisition, RenewalState);
@@ -69,12 +85,13 @@ impl<'a> Acquiring<'a> {
             && !settings.mode.is_shared()
             && settings.min_hold.is_none()
             && settings.transaction.is_none();
-        if !is_plain {
+        let engine = &self.call.engine;
+        if !is_plain || engine.admission().outage(keys, self.call.lane).is_some() {
             return None;
         }
 
-        let queues = &self.call.engine.queues;
-        let mut queued = keys.iter().filter_map(|key| Some((key, queues.find(key)?)));
+        let queue_of = |key| engine.queues.find(key).filter(|queue| queue.is_moving());
+        let mut queued = keys.iter().filter_map(|key| Some((key, queue_of(key)?)));
         let (Some((key, queue)), None) = (queued.next(), queued.next()) else {
             return None;
         };
@@ -93,28 +110,24 @@ impl<'a> Acquiring<'a> {
         let others = Arc::new(request.while_waiting(hot.others));
         let registration = hot.upcoming.add(others.clone());
 
-        let (held, front) = self.wait_for_part(hot.key).await?;
+        let (held, front) = self.wait_for_part(hot.key, false).await?;
         let prefetched = registration.leave();
         let held = held.at_front(front);
         if let Some((front, hand_overs)) = held.front() {
             self.prefetch_next(&front.queue.upcoming(), *hand_overs);
         }
 
-        let busy = match boxed(self.acquire_others(&others, prefetched)).await? {
-            Ok(others) if self.is_fresh(held.lease().remaining()) => {
-                return Ok(self.combine(held, others));
+        // If the hot key's lock is dropped, it is handed over to the next call.
+        let acquired = boxed(self.acquire_others(others, prefetched)).await?;
+        Ok(match acquired {
+            Others::Granted(others) => self.combine(held, others),
+            Others::Busy(busy) => {
+                let is_first = hot.key == request.keys.first();
+                let first = is_first.then(|| Box::new(held.at_front(None)));
+                Turn::MustWait { first, busy }
             }
-            Ok((others, _)) => {
-                self.call.engine.watchdog.release(others);
-                0
-            }
-            Err(key) => request.keys.index_of(key),
-        };
-
-        // Any other lock is handed over as it is dropped.
-        let is_first = hot.key == request.keys.first();
-        let first = is_first.then(|| Box::new(held.at_front(None)));
-        Ok(Turn::MustWait { first, busy })
+            Others::Failed => Turn::StartOver,
+        })
     }
 
     /// Starts the prefetches of the calls that can receive the hot key after this one.
@@ -139,51 +152,50 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// Takes the prefetched locks, or else makes one attempt. The inner error is a key for which the
-    /// call has to wait.
-    async fn acquire_others<'b>(
+    /// Takes the prefetched locks, or else makes one attempt.
+    async fn acquire_others(
         &self,
-        others: &'b Arc<Request>,
+        others: Arc<Request>,
         prefetched: Option<Prefetched>,
-    ) -> Result<Result<Unwatched, &'b Key>, NoLock> {
+    ) -> Result<Others, NoLock> {
         let engine = &self.call.engine;
-        let until = self.deadline_for_an_answer();
+        let until = self
+            .deadline_for_an_answer()
+            .min(Time::after(MAX_IDLE_TIME));
 
         if let Some(prefetched) = prefetched
-            && let Some(Some(taken)) = engine.until_or_closed(until, prefetched.take()).await?
+            && let Some(Some((locks, progress))) =
+                engine.until_or_closed(until, prefetched.take()).await?
         {
-            if self.is_fresh(taken.1.end().remaining()) {
-                return Ok(Ok(taken));
+            if self.is_fresh(progress) {
+                return Ok(Others::Granted((locks, progress)));
             }
-            engine.watchdog.release(taken.0);
+            engine.watchdog.release(locks);
         }
 
-        let acquisition = Acquisition::new(others.clone());
-        let mut part = Acquiring::new(engine.clone().enter()?, &acquisition, None);
-        part.started = self.started;
-        part.call.lane = Lane::Waiter;
-
-        let refused = match part.try_acquire(until, None).await? {
-            Some(Ok(lease)) => match engine.watchdog.detach(&lease) {
-                Some(progress) => return Ok(Ok((lease.acquisition().clone(), progress))),
-                None => Refused::Late,
-            },
-            Some(Err(refused)) => refused,
-            None => Refused::out_of_time(),
+        let permit = engine.admission().try_admit(&others.keys, Lane::Waiter);
+        let Some(permit) = permit.filter(|_| Time::now() < until) else {
+            return Ok(Others::Failed);
         };
-        if refused.is_permanent() || Time::now() >= self.deadline {
-            return Err(part.give_up(refused));
-        }
+        let mut claim = Claim::new(engine.clone(), Acquisition::new(others.clone()));
+        let attempt = claim.acquire(Ok(permit), others.settings.command_timeout, None);
 
-        Ok(Err(match refused {
-            Refused::Held(refusal) => others.keys.at(refusal.index),
-            _ => others.keys.first(),
-        }))
+        Ok(match engine.until_or_closed(until, boxed(attempt)).await? {
+            Some(Ok(lease)) => match engine.watchdog.detach(&lease) {
+                Some(progress) => Others::Granted((lease.acquisition().clone(), progress)),
+                None => Others::Failed,
+            },
+            Some(Err(Refused::Held(refusal))) => {
+                Others::Busy(self.request().keys.index_of(others.keys.at(refusal.index)))
+            }
+            // The call's next attempt reports the error if it persists.
+            Some(Err(_)) | None => Others::Failed,
+        })
     }
 
-    /// Returns whether enough of a lock's lease is left to start the function with it.
-    fn is_fresh(&self, remaining: Duration) -> bool {
-        remaining >= self.request().settings.ttl / 2
+    /// Returns whether enough of a lease is left to start the function with it.
+    fn is_fresh(&self, progress: RenewalState) -> bool {
+        progress.end().remaining() >= self.request().settings.ttl / 2
     }
 
     /// Puts the hot key and the other locks under one lease, which ends when the first of them would.
@@ -191,12 +203,14 @@ impl<'a> Acquiring<'a> {
         let (request, watchdog) = (self.request(), &self.call.engine.watchdog);
         let lease = hot.lease().clone();
         let (progress, front) = hot.detach();
-        let Some(progress) = progress else {
+
+        let progress = progress.map(|it| it.earliest(other_progress));
+        let Some(progress) = progress.filter(|it| self.is_fresh(*it)) else {
+            if progress.is_some() {
+                watchdog.release(lease.acquisition().clone());
+            }
             watchdog.release(others);
-            return Turn::MustWait {
-                first: None,
-                busy: 0,
-            };
+            return Turn::StartOver;
         };
 
         let part_of = |key| {
@@ -207,7 +221,7 @@ impl<'a> Acquiring<'a> {
             }
         };
         let all = Acquisition::of_parts(request.clone(), request.keys.iter().map(part_of));
-        let lease = watchdog.take_over(all, None, progress.earliest(other_progress));
+        let lease = watchdog.take_over(all, None, progress);
 
         if let Some((front, _)) = &front {
             front.queue.held_by(&lease);

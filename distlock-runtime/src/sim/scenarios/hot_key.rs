@@ -7,6 +7,10 @@ use tokio::time::{sleep, timeout};
 use super::recorder::Recorder;
 use super::several_keys::hold_until;
 use super::*;
+use crate::store::{
+    Acquired, Answer, Boxed, Capabilities, Lock, OnWaitEvent, Released, Renewed, Reply, Shard,
+    Store, StoreError,
+};
 use crate::{LockRequest, Mode, Release};
 
 const WAIT: Duration = ms(5_000);
@@ -337,5 +341,129 @@ fn a_fenced_call_still_gets_one_token_for_all_its_keys() {
         let call = with_hot(&locks, "x").fencing_token(true).acquire();
         let guard = behind_a_local_holder(&locks, call).await.unwrap();
         assert!(guard.lease().fencing_token() > earlier && earlier.is_some());
+    });
+}
+
+/// A cluster in which one key is on a node that is unreachable.
+#[derive(Debug)]
+struct TwoNodes {
+    inner: TestStore,
+    down: &'static str,
+}
+
+impl TwoNodes {
+    async fn start(inner: &TestStore, down: &'static str) -> LockManager {
+        let store = TwoNodes {
+            inner: inner.clone(),
+            down,
+        };
+        LockManager::builder().store(store).build().await.unwrap()
+    }
+
+    fn reach(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
+        if lock.key == self.down {
+            return Err(StoreError::transient("connection refused"));
+        }
+        Ok(())
+    }
+}
+
+impl Store for TwoNodes {
+    fn capabilities(&self, key: &str) -> Capabilities<'_> {
+        let node = u64::from(key == self.down);
+        Capabilities::standalone(self).with_shard(Shard::new(node, 64))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
+        Box::pin(async move { self.reach(&lock) })
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
+        Box::pin(async move {
+            for (index, lock) in locks.iter().enumerate() {
+                self.reach(lock).map_err(|error| error.at(index))?;
+            }
+            self.inner.acquire(locks).await
+        })
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
+        self.reach(&lock).ok()?;
+        self.inner.wait(lock, report)
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        self.inner.renew(locks, answer)
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        self.inner.release(locks, answer)
+    }
+}
+
+#[test]
+fn a_call_whose_other_key_is_unreachable_does_not_keep_the_hot_key() {
+    for (down, is_outage_known) in [("a", true), ("x", true), ("a", false), ("x", false)] {
+        scenario(async |_, store| {
+            let locks = TwoNodes::start(&store, down).await;
+            if is_outage_known {
+                locks.lock(down).acquire().await.unwrap_err();
+                sleep(ms(2_000)).await;
+            }
+
+            let started = age();
+            let next = with_hot(&locks, "y").run(async { work(ms(5)).await.map(|()| age()) });
+            let calls = async { tokio::join!(with_hot(&locks, down).acquire(), next) };
+            let (failed, ended) = behind_a_local_holder(&locks, calls).await;
+
+            assert!(matches!(failed, Err(LockError::Store { .. })), "{failed:?}");
+            assert!(
+                matches!(ended, Ok(at) if at < started + ms(100)),
+                "{down}, {is_outage_known}: {ended:?}"
+            );
+        });
+    }
+}
+
+#[test]
+fn the_guard_of_an_expired_lock_does_not_make_its_key_hot() {
+    scenario(async |locks, _| {
+        let expiring = locks.lock("m").ttl(ms(100)).watchdog(false).wait(WAIT);
+        let _expired = expiring.acquire().await.unwrap();
+        sleep(ms(200)).await;
+        assert!(is_free(&locks, "m").await);
+
+        let call = locks.lock_all(["m", "x"]).wait(ms(500));
+        drop(call.acquire().await.unwrap());
+    });
+}
+
+/// Makes two callers take turns in holding `key` for `time`, during the first 3 s.
+async fn keep_busy(locks: &LockManager, key: &str, time: Duration) {
+    let caller = async || {
+        while age() < ms(3_000) {
+            locks.lock(key).wait(WAIT).run(work(time)).await.unwrap();
+        }
+    };
+    tokio::join!(caller(), caller());
+}
+
+/// One pass through the queue of `m` takes 800 ms, and `a` is always busy in another process.
+#[test]
+fn a_call_whose_earlier_key_is_busy_waits_for_the_hot_key_only_once() {
+    scenario(async |other, store| {
+        let locks = manager(&store).await;
+        let call = async {
+            sleep(ms(1)).await;
+            let request = locks.lock_all(["a", "m"]).wait(ms(1_300));
+            request.run(work(ms(1))).await
+        };
+
+        let (outcome, (), ()) = tokio::join!(
+            call,
+            keep_busy(&locks, "m", ms(400)),
+            keep_busy(&other, "a", ms(7)),
+        );
+        outcome.unwrap();
     });
 }

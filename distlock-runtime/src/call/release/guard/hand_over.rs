@@ -106,6 +106,11 @@ impl LockGuard {
         let hot = all.subset(&|it| it.as_str() == key)?;
         let others = all.subset(&|it| it.as_str() != key)?;
         let parked = engine.watchdog.park(&hot)?;
-        Some((parked, Some(Unreleased::park(engine, others)?)))
+        let Some(others) = Unreleased::park(engine, others) else {
+            // The caller releases all the locks instead, so the watchdog must not.
+            parked.take();
+            return None;
+        };
+        Some((parked, Some(others)))
     }
 }
