@@ -157,8 +157,9 @@
 //! transactions. Implement [`store::Store`] directly only if that isn't possible, if you want to
 //! use the database's own locking commands, or if you are wrapping another store.
 //!
-//! In both cases, pass the store to [`LockManagerBuilder::store`]. You only need
-//! [`LockManager::register_store`] if you want to select the store by URL.
+//! In both cases, test the store with `conformance::check` (requires the `conformance` feature),
+//! and then pass it to [`LockManagerBuilder::store`]. You only need [`LockManager::register_store`]
+//! if you want to select the store by URL, as `examples/own_store.rs` does.
 //!
 //! # Cargo features
 //!

@@ -88,7 +88,8 @@ impl Schedule {
     /// # Errors
     ///
     /// Returns [`LockError::InvalidOption`] if the expression can't be parsed, is ambiguous or
-    /// never matches, or if the time zone is unknown.
+    /// never matches, or if the time zone is unknown. Report this error yourself, because no job
+    /// exists yet, so the `distlock_job_unscheduled` metric doesn't show it.
     #[cfg(feature = "cron")]
     pub fn cron(expression: &str, tz: &str) -> Result<Schedule, LockError> {
         Ok(Schedule {

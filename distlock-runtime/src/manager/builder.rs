@@ -498,7 +498,8 @@ impl LockManagerBuilder {
     /// held once a majority of the servers have granted it, so it survives the loss of a minority.
     ///
     /// Use an odd number of servers, at least 3 and at most 64. They must be fully independent, so
-    /// they can't be replicas of each other or form a cluster.
+    /// they can't be replicas of each other or form a cluster. Set the prefix, the key layout and
+    /// any certificates on this builder, rather than in the URLs.
     ///
     /// distlock resumes using a server when it comes back after an outage. If a server has lost its
     /// data, keep that server offline for the longest `ttl` that you use. Otherwise, it may grant a

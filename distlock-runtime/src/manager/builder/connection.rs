@@ -292,7 +292,8 @@ impl LockManagerBuilder {
     /// Disables one check of the server's settings, along with its warning and its refusal.
     ///
     /// **If you skip `Eviction`, `Persistence` or `Replication`, a `#[once]` function can run
-    /// twice.** Call this method once for each check that you want to disable.
+    /// twice.** Call this method once for each check that you want to disable. You can also list
+    /// the checks in the URL, in lowercase, as in `?skip_check=persistence,version`.
     ///
     /// # Examples
     ///
