@@ -336,7 +336,8 @@ pub(crate) struct Run {
     pub(crate) idempotent: Option<Duration>,
     /// After a crash or failure, don't run the command again until you run `distlock resolve` or
     /// `distlock forget --in-doubt`, or until the --keep-doubt time has passed. Requires
-    /// --idempotent. Pass this flag on every run, because a run without it ignores earlier failures
+    /// --idempotent. Pass this flag on every run, because a run without it doesn't record its own
+    /// failure, so the next run repeats the work
     #[arg(long, requires = "idempotent")]
     pub(crate) at_most_once: bool,
     /// How long the key stays in doubt after a crash or failure, up to 365d. After this time, the
