@@ -61,6 +61,7 @@
 //! - The parameter is a reference to a type that the attribute recognizes, such as
 //!   `Transaction<'_>`, `Tx<'_>` or the `DatabaseTransaction` of `sea-orm`, and the transaction
 //!   hasn't been moved between the calls.
+//! - The lock is among the last 8,192 that the lock manager's calls have left with a transaction.
 //!
 //! distlock recognizes a transaction by its address until the function calls [`hold`] or [`save`].
 //! If a new transaction takes the address of one that is still open, the function therefore starts,

@@ -61,6 +61,9 @@ impl Schedule {
     /// working day), `FRIL` (the last Friday) and `MON#1` (the first Monday). A step that is larger
     /// than its field's range, such as `*/90`, causes a warning.
     ///
+    /// A step in the minute field starts over each hour, so `*/40` is due at :00 and :40. If you
+    /// need equal intervals, use [`every`](Self::every).
+    ///
     /// In a five-field expression, Sunday is 0 or 7. If you set both the day and the weekday, the
     /// job is due when either one matches. To require both to match, put `+` before the weekday.
     /// `*/2 * MON` means odd days and also every Monday, and `MON/2` includes Sunday. Both of these

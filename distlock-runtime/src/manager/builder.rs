@@ -370,7 +370,7 @@ impl LockManagerBuilder {
     ///
     /// The default is 250,000. Once the limit is reached, any other call that would have to wait
     /// fails immediately with [`LockError::Overloaded`]. Calls that acquire their lock without
-    /// waiting aren't affected.
+    /// waiting aren't affected, and calls that are sleeping between `retry` attempts aren't counted.
     pub fn max_waiters(mut self, max_waiters: usize) -> Self {
         self.given.max_waiters = Some(max_waiters);
         self
