@@ -61,6 +61,9 @@ impl Schedule {
     /// working day), `FRIL` (the last Friday) and `MON#1` (the first Monday). A step that is larger
     /// than its field's range, such as `*/90`, causes a warning.
     ///
+    /// A step in the minute field starts over each hour, so `*/40` is due at :00 and :40. If you
+    /// need equal intervals, use [`every`](Self::every).
+    ///
     /// In a five-field expression, Sunday is 0 or 7. If you set both the day and the weekday, the
     /// job is due when either one matches. To require both to match, put `+` before the weekday.
     /// `*/2 * MON` means odd days and also every Monday, and `MON/2` includes Sunday. Both of these
@@ -88,7 +91,8 @@ impl Schedule {
     /// # Errors
     ///
     /// Returns [`LockError::InvalidOption`] if the expression can't be parsed, is ambiguous or
-    /// never matches, or if the time zone is unknown.
+    /// never matches, or if the time zone is unknown. Report this error yourself, because no job
+    /// exists yet, so the `distlock_job_unscheduled` metric doesn't show it.
     #[cfg(feature = "cron")]
     pub fn cron(expression: &str, tz: &str) -> Result<Schedule, LockError> {
         Ok(Schedule {
