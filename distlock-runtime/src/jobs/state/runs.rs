@@ -300,9 +300,11 @@ impl State {
             return false;
         }
 
+        // `earlier` must be the only entry from `after` to `due`. If its own due time has another one, it skips a
+        // retry or a repeat, and is the only record that this run won't start any more.
         let runs = self.history.iter().chain(&self.running);
-        let mut due_times = runs.filter_map(|run| run.id.due_time());
-        if due_times.any(|other| after < other && other < due) {
+        let due_times = runs.filter_map(|run| run.id.due_time());
+        if due_times.filter(|it| (after..due).contains(it)).count() > 1 {
             return false;
         }
 

@@ -235,3 +235,16 @@ fn a_failure_is_recorded_after_an_outage_that_outlasts_the_request() {
         assert_eq!(world.status().await.problem, Some(JobProblem::Failed));
     });
 }
+
+#[test]
+fn a_skipped_retry_is_recorded_once_and_apart_from_later_skips() {
+    script(async |world| {
+        world.join_failing(0, hourly().attempts(3)).await;
+        until(HOUR + 2 * SECOND).await;
+        world.pause(Some(90 * MINUTE)).await;
+
+        until(180 * MINUTE + 8 * SECOND).await;
+        let history = [(60, Failed), (60, Skipped), (120, Skipped), (180, Failed)];
+        assert_eq!(world.history().await, history);
+    });
+}
