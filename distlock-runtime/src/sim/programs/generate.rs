@@ -72,6 +72,9 @@ impl Generator<'_> {
         }
         let faults = self.weight(Feature::Faults, 1);
 
+        // Each call of a crowd is a different request, so a round of retries takes much longer.
+        let (retries, max_retries) = self.hot_key.map_or((60, 3), |_| (25, 1));
+
         Program {
             tasks,
             faults: self.list(&[85 * faults, 50 * faults], 4, |it| {
@@ -80,7 +83,7 @@ impl Generator<'_> {
             is_lossy: self.choices.chance(30 * faults),
             has_batches: self.choices.chance(30),
             has_separate_marks: self.choices.chance(30),
-            retries: self.list(&[60], 3, |it| it.seconds(&[0, 25, 100])),
+            retries: self.list(&[retries], max_retries, |it| it.seconds(&[0, 25, 100])),
             functions: std::mem::take(&mut self.functions),
         }
     }
