@@ -7,7 +7,8 @@
 //! Each step of a release is registered before the previous step ends. The steps are the last write
 //! of a mark, the save of a result, the release itself, and its first repeats. A release that
 //! `min_hold` or the application's own work postpones isn't registered until it begins, because a
-//! caller would then wait in vain.
+//! caller would then wait in vain. For the same reason, nobody waits for a save once the store has
+//! answered that the lock has another holder.
 //!
 //! Events are ordered by a counter. A caller only waits for the calls that had ended by a certain
 //! [`Tick`], so later releases can't starve it.
@@ -30,6 +31,7 @@ pub(crate) type Tick = u64;
 #[derive(Default)]
 pub(crate) struct PendingReleases {
     /// For each key of each step, when the last release that the store has confirmed was sent, or 0.
+    /// It is `Tick::MAX` if the locks are lost.
     in_flight: Mutex<BTreeMap<Entry, Tick>>,
     /// The number of registered steps. While it is 0, calls don't need to lock `in_flight`.
     steps: AtomicUsize,
@@ -83,6 +85,22 @@ impl PendingReleases {
     pub(super) async fn released(&self, keys: &Keys) {
         let now = self.tick();
         when(&self.changed, || (!self.may_hold(keys, now)).then_some(())).await;
+    }
+
+    /// Records that `request` has lost its locks, so that nobody waits for its current steps.
+    pub(super) fn lost(&self, request: &Request) {
+        let Some(&first) = request.first_release.get() else {
+            return;
+        };
+
+        let mut in_flight = self.in_flight.lock();
+        for hash in request.keys.iter().map(hash) {
+            let steps = in_flight.range_mut((hash, first, 0)..=(hash, first, Tick::MAX));
+            steps.for_each(|(_, confirmed)| *confirmed = Tick::MAX);
+        }
+        drop(in_flight);
+
+        self.changed.notify_waiters();
     }
 
     /// Returns whether a call that had ended by `tick` may have held one of `keys` at that time, and

@@ -125,6 +125,9 @@ impl SaveTask<'_> {
             return Ok(Fate::Saved);
         }
 
+        // The retries can last as long as the other holder, and local calls gain nothing by waiting.
+        self.shared.pending.lost(&self.acquisition.request);
+
         // Another call holds the lock, but the mark may show that the work hasn't started again.
         // That call might just report that the key is in doubt and release the lock, after which
         // the save can succeed.

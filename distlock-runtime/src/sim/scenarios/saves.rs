@@ -193,3 +193,40 @@ fn a_failed_renewal_for_an_unsaved_result_reports_how_long_the_lock_lasts() {
         assert!(remaining > ms(10_000), "{remaining:?}");
     });
 }
+
+#[test]
+fn a_try_lock_does_not_wait_for_a_result_whose_lock_has_another_holder() {
+    for is_nested in [false, true] {
+        scenario(async |locks, store| {
+            let other = manager(&store).await;
+            let mut rival = None;
+            let lose_to_a_rival = async {
+                let lease = Lease::current().unwrap();
+                let lock = Lock::new("k", lease.token(), ms(0));
+                store.release(&[lock], &|_, _| ()).await;
+                rival = Some(other.lock("k").acquire().await?);
+
+                // Leave the save to the watchdog, which retries it until the rival has finished.
+                store.fail(1);
+                Ok::<_, LockError>(1)
+            };
+
+            let request = locks.lock("k").idempotent(KEEP).name("work");
+            let call = Box::pin(request.at_most_once().run(lose_to_a_rival));
+            if is_nested {
+                drop(locks.lock("k").run(call).await);
+            } else {
+                drop(call.await);
+            }
+            sleep(ms(5_000)).await;
+
+            let asked = age();
+            assert!(locks.lock("k").acquire().await.unwrap_err().is_busy());
+            assert_eq!(age(), asked, "is_nested = {is_nested}");
+
+            drop(rival);
+            sleep(ms(1_000)).await;
+            assert_eq!(pay(other.lock("k"), 2).await.unwrap(), 1);
+        });
+    }
+}

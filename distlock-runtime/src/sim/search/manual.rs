@@ -141,8 +141,6 @@ sentences! {
             for at most 1.5 s at a time.";
         TakesTurns: ATTRIBUTE, "other calls may take their own, and wait as long as the attribute would";
         LentPermit: ATTRIBUTE, "acquires a new permit, whose `wait` and `max_hold` apply";
-        AwaitsRelease: GUARANTEES, "If the release is still in flight, the next call on that key waits \
-            for it";
         NestedHold: LIMITS, "A nested call ignores its own `max_hold` unless it locks additional keys.";
         Unreadable: GUARANTEES, "Later calls return `LockError::UnreadableResult`, unless their \
             `recover` function finds the result.";

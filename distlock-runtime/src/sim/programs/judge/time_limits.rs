@@ -45,21 +45,11 @@ impl Judge {
 
             let excuses = [
                 (excuse, is_delayed),
-                (Excuse::AwaitsRelease, self.follows_late_save(record)),
                 (Excuse::TakesTurns, record.needs.iter().any(is_lent)),
             ];
             let how = format_args!("a wait that began at {since:?} has exceeded {limit:?}");
             self.broke_unless(Promise::WaitIsLimited, &excuses, how);
         }
-    }
-
-    /// Returns whether another call in the process of `user` may still be trying to save a result
-    /// for one of its keys, which is part of that call's release.
-    fn follows_late_save(&self, user: &UserRecord) -> bool {
-        let others = user.needs.iter().flat_map(|it| self.users_of_key(&it.key));
-        let local = others.filter(|(other, _)| other.process == user.process);
-        let mut calls = local.filter_map(|(other, _)| other.call);
-        calls.any(|it| self.has_result_to_save(it) && self.has_lost_a_lock(it))
     }
 }
 
