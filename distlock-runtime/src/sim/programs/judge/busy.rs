@@ -144,7 +144,17 @@ impl Judge {
         }
 
         let mut earlier = waiter.needs.iter().filter(|it| it.key < need.key);
-        earlier.any(|it| self.has_had_one_writer(&it.key, since))
+        earlier.any(|it| self.has_had_one_writer(&it.key, since)) && !self.may_be_hot(waiter, need)
+    }
+
+    /// Returns whether the key had a local queue when `waiter` began. The call then takes its turn in
+    /// that queue first, wherever the key sorts.
+    fn may_be_hot(&self, waiter: &UserRecord, need: &Need) -> bool {
+        self.users_of_key(&need.key).any(|(other, its)| {
+            let is_local = (other.process, its.manager) == (waiter.process, need.manager);
+            let was_active = other.began <= waiter.began && other.end() + GRACE >= waiter.began;
+            is_local && its.patience.queues && was_active && !std::ptr::eq(other, waiter)
+        })
     }
 
     /// Returns whether one function has been running with `key` as its exclusive lock since `since`.
