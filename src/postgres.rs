@@ -71,8 +71,8 @@
 //! result before it has reached the standby.
 //!
 //! [`hold`] and [`save`] call the SQL functions `distlock_hold` and `distlock_save`. They also take
-//! advisory locks with random keys if the call is nested or borrows its caller's transaction. A call
-//! that reuses its transaction's exclusive lock reads `pg_locks`.
+//! advisory locks with random keys if the call is nested. A call that reuses its transaction's
+//! exclusive lock also calls `pg_get_multixact_members` and `txid_status`.
 
 pub use distlock_runtime::postgres::*;
 

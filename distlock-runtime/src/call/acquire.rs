@@ -9,12 +9,12 @@ mod front;
 mod acquiring;
 mod result_poll;
 mod busy;
-mod reuse;
 #[cfg(feature = "idempotent")]
 mod reserved_keys;
 pub(super) mod claim;
 pub(crate) mod transfer;
 pub(super) mod own_transaction;
+pub(super) mod reuse;
 
 use std::sync::Arc;
 

@@ -76,7 +76,6 @@ pub(crate) use self::retention::{MinHold, Retention};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::save::{TOMBSTONE, save};
 pub(crate) use self::timing::{RenewalState, deadline};
-pub(crate) use self::transaction::Marker;
 pub(crate) use self::watchdog::{Parked, Watchdog};
 use crate::base::clock::Time;
 use crate::base::process::Process;

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use super::Lease;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering, fence};
+use crate::store::reuse::Keeper;
 
 /// The flags that the function's transaction sets. distlock isn't told when the transaction ends,
 /// so the flags stay set until the call finishes.
@@ -23,37 +24,15 @@ pub(super) struct Transaction {
 #[derive(Default)]
 #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
 pub(crate) struct Holds {
-    pub(crate) marker: Marker,
     /// Whether the call has reused locks that a transaction was already holding.
     pub(crate) is_reused: bool,
-    /// The IDs of the transactions that may have been holding a reused exclusive lock.
-    pub(crate) keepers: Vec<i64>,
+    /// Whether the call has used `hold_parameter` or `save_parameter`, which can't check keepers.
+    pub(crate) is_bare: bool,
+    /// The transactions that were holding a reused exclusive lock.
+    pub(crate) keepers: Vec<Keeper>,
     /// The group of each key that a nested call has held, by the key's index. See
     /// `manager/transaction/turns.rs`.
     pub(crate) groups: BTreeMap<usize, usize>,
-}
-
-/// The number by which the store finds the transactions that hold a lease's locks. See
-/// `call/acquire/reuse.rs`.
-#[derive(Clone, Copy, Default, PartialEq)]
-#[cfg_attr(not(feature = "postgres"), allow(dead_code))]
-pub(crate) enum Marker {
-    /// No transaction has held the locks yet.
-    #[default]
-    Unset,
-    /// Every transaction that holds the locks has this marker.
-    Set(i32),
-    /// A transaction without the marker may hold the locks, so they can't be reused.
-    Missing,
-}
-
-impl Marker {
-    pub(crate) fn value(self) -> Option<i32> {
-        match self {
-            Marker::Set(value) => Some(value),
-            Marker::Unset | Marker::Missing => None,
-        }
-    }
 }
 
 impl Lease {

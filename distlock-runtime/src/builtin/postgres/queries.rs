@@ -48,7 +48,7 @@ const ASK_CHECKING: &[Type] = &[
 /// how long to keep the new result.
 const REPLACE: &[Type] = &[TEXT, TEXT, TEXT, NUMBER];
 /// The parameter types of `reuse.sql`.
-const REUSE: &[Type] = &[TEXTS, TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, Type::INT4];
+const REUSE: &[Type] = &[TEXTS, TEXTS, TEXTS, TEXT, Type::INT4, NUMBER];
 
 /// The fields of a member in a batch of acquisitions, and in a batch of releases.
 const ACQUIRE_COLUMNS: &str = "key text, token text, owner text, ttl bigint, idempotent boolean";
@@ -207,6 +207,8 @@ pub(crate) struct Queries {
     pub(crate) transfer: Query,
     /// Grants locks again while a transaction still holds them.
     pub(crate) reuse: Query,
+    /// Returns a row for each of the given transactions that has committed.
+    pub(crate) committed: Query,
 }
 
 impl Queries {
@@ -279,6 +281,10 @@ impl Queries {
                 &[TEXT, TEXT, TEXT, TEXT, NUMBER, FLAG],
             ),
             reuse: unprepared(include_str!("sql/reuse.sql"), REUSE),
+            committed: unprepared(
+                "SELECT id FROM unnest($1) id WHERE txid_status(id) = 'committed'",
+                &[NUMBERS],
+            ),
         }
     }
 }

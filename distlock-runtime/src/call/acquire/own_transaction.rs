@@ -56,7 +56,8 @@ pub(super) struct Kept {
     key: String,
     pub(super) token: String,
     pub(super) mode: LockMode,
-    pub(super) marker: Option<i32>,
+    /// Whether the call that had this token lets a later call reuse the lock.
+    pub(super) is_reusable: bool,
     /// Whether the call that had this token had itself reused the lock.
     pub(super) was_reused: bool,
 }
@@ -68,7 +69,10 @@ impl KeptLocks {
             return;
         };
 
-        let (marker, was_reused) = lease.with_holds(|it| (it.marker.value(), it.is_reused));
+        let settings = lease.settings();
+        let (is_bare, was_reused) = lease.with_holds(|holds| (holds.is_bare, holds.is_reused));
+        let is_reusable = settings.mode.is_shared() || settings.idempotent.is_none() && !is_bare;
+
         let [newer, older] = &mut *self.0.lock();
         for lock in &*lease.acquisition().locks(Duration::ZERO) {
             if newer.len() == GENERATION {
@@ -79,7 +83,7 @@ impl KeptLocks {
                 key: lock.key.to_owned(),
                 token: lock.token.to_owned(),
                 mode: lock.mode,
-                marker,
+                is_reusable,
                 was_reused,
             };
             newer.insert((caller, lock.key.to_owned()), kept);

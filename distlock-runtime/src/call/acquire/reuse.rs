@@ -8,9 +8,13 @@
 //! `own_transaction.rs`). That is enough for a reader, which may run beside another reader's
 //! transaction. For an exclusive lock, the assumption is checked in three steps:
 //!
-//! 1. `hold` leaves a *marker* in each transaction that holds the lock.
-//! 2. With the grant, the store returns the open transactions that have the marker, the *keepers*.
-//! 3. The new call's `hold` fails unless each keeper is its own transaction or rolls back.
+//! 1. With the grant, the store returns the transactions that hold the lock's row, the *keepers*.
+//! 2. The new call's `hold` fails unless each keeper is its own transaction or rolls back.
+//! 3. If the function returns without `hold`, the call fails if a keeper has committed, which a
+//!    borrowed transaction can't have done. Otherwise, no keeper has changed what the function read.
+//!
+//! Only a query in the borrowed transaction can identify it, and only the function can send one. A
+//! function that skips `hold` can therefore run to its end beside a keeper that stays open.
 //!
 //! An idempotent call never reuses a lock, because it couldn't see a result that the transaction
 //! has saved. Nor does a call with `permits`, for which the store would exceed the limit.
@@ -30,7 +34,6 @@ use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::Engine;
 use crate::call::release::guard::LockGuard;
-use crate::lease::Marker;
 use crate::request::{Acquisition, Request};
 use crate::store::LockMode;
 
@@ -72,14 +75,13 @@ pub(super) async fn acquire_or_reuse(
 /// Returns whether the call may reuse the `kept` locks, which have to be all that it needs.
 fn can_reuse(request: &Request, kept: &[Kept]) -> bool {
     let mode = request.settings.mode;
-    let marker = kept.first().and_then(|lock| lock.marker);
     let is_suitable = match mode {
-        LockMode::Exclusive => marker.is_some() && request.settings.idempotent.is_none(),
+        LockMode::Exclusive => request.settings.idempotent.is_none(),
         LockMode::Read => true,
         LockMode::Permits(_) => false,
     };
 
-    let is_alike = |lock: &Kept| lock.mode == mode && lock.marker == marker;
+    let is_alike = |lock: &Kept| lock.mode == mode && lock.is_reusable;
     is_suitable && kept.len() == request.keys.len() && kept.iter().all(is_alike)
 }
 
@@ -115,7 +117,6 @@ async fn race(
 async fn reuse(engine: &Arc<Engine>, request: &Arc<Request>, kept: &[Kept]) -> Option<LockGuard> {
     let store = engine.capabilities(request.keys.first().as_str()).reuse?;
     let earlier: Vec<_> = kept.iter().map(|lock| lock.token.as_str()).collect();
-    let marker = kept.first()?.marker;
 
     // The earlier call may still be releasing the locks in the background.
     if engine.watchdog.is_releasing(&request.keys) {
@@ -130,7 +131,7 @@ async fn reuse(engine: &Arc<Engine>, request: &Arc<Request>, kept: &[Kept]) -> O
     acquiring.claim.is_unsettled = true;
     let sent = Time::now();
     let locks = acquisition.locks(request.settings.command_timeout);
-    let answer = permit.watch(store.reuse(&locks, &earlier, marker)).await;
+    let answer = permit.watch(store.reuse(&locks, &earlier)).await;
     let Some(reused) = answer.ok()? else {
         acquiring.claim.is_unsettled = false;
         return None;
@@ -141,7 +142,6 @@ async fn reuse(engine: &Arc<Engine>, request: &Arc<Request>, kept: &[Kept]) -> O
     lease.with_holds(|holds| {
         holds.is_reused = true;
         holds.keepers = reused.keepers;
-        holds.marker = marker.map_or(Marker::Unset, Marker::Set);
     });
 
     // An exclusive lock has the new token from now on, even if this call never uses `hold`.
@@ -149,4 +149,35 @@ async fn reuse(engine: &Arc<Engine>, request: &Arc<Request>, kept: &[Kept]) -> O
         engine.kept_locks.record(&lease);
     }
     LockGuard::new(acquiring.call, lease, None).reported().ok()
+}
+
+/// Returns the check for a function that has finished, if it has reused an exclusive lock and hasn't
+/// called `hold`. The check fails if the lock turns out to have belonged to another transaction.
+pub(in crate::call) fn final_check(
+    guard: &LockGuard,
+) -> Option<BoxFuture<'_, Result<(), LockError>>> {
+    let (engine, lease) = (guard.engine(), guard.lease());
+    if lease.settings().transaction.is_none() || lease.is_held_in_transaction() {
+        return None;
+    }
+
+    let keepers = lease.with_holds(|holds| holds.keepers.clone());
+    if keepers.is_empty() {
+        return None;
+    }
+
+    let first = lease.request().keys.first();
+    let store = engine.capabilities(first.as_str()).reuse?;
+    Some(boxed(async move {
+        let key = lease.key().to_owned();
+        let timeout = lease.settings().command_timeout;
+        match store.has_committed(&keepers, timeout).await {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(LockError::WouldDeadlock { key }),
+            Err(source) => {
+                let operation = format!("check which transaction held lock `{key}`");
+                Err(LockError::store(operation, source))
+            }
+        }
+    }))
 }

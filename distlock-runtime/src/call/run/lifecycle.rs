@@ -31,8 +31,8 @@ use pin_project_lite::pin_project;
 use self::running::{Running, begin_to_hold, poll_holding};
 use super::protection;
 use super::stack::Level;
-use crate::call::acquire::acquire;
 use crate::call::acquire::claim::NoLock;
+use crate::call::acquire::{acquire, reuse};
 use crate::call::engine::Engine;
 use crate::call::release::NotReleased;
 use crate::call::release::guard::LockGuard;
@@ -71,7 +71,7 @@ pub(in crate::call) struct Ended {
 /// How a call ended.
 pub(super) enum Ending {
     /// The body returned, and the call completed its release step. An error means that the lock had
-    /// been lost.
+    /// been lost, or had belonged to another transaction.
     Returned(Result<(), LockError>),
     /// The call received this saved result, so the body didn't run.
     Replayed(Arc<str>, Acquisition),
@@ -144,16 +144,20 @@ pub(in crate::call) fn with_steps<
 /// Releases the lock of a function that has finished.
 ///
 /// Fails if the lock was lost and the call has `on_lost = cancel`. A failed release isn't an error,
-/// because the watchdog retries it.
+/// because the watchdog retries it. Also fails if the call has reused another transaction's lock.
 pub(in crate::call) async fn release(mut guard: LockGuard) -> Result<(), LockError> {
     if guard.lease().settings().transaction.is_some() && guard.lease().is_held_in_transaction() {
         guard.engine().kept_locks.record(guard.lease());
     }
 
     let how = guard.lease().settings().release;
-    match guard.release_as(how).await {
-        Err(NotReleased::Lost(reason)) => report_loss(guard.lease(), reason),
-        _ => Ok(()),
+    if let Err(NotReleased::Lost(reason)) = guard.release_as(how).await {
+        report_loss(guard.lease(), reason)?;
+    }
+
+    match reuse::final_check(&guard) {
+        Some(check) => check.await,
+        None => Ok(()),
     }
 }
 

@@ -1,19 +1,15 @@
 //! Selects the locks that a transaction holds for a call, and describes them for the SQL functions.
 
 use std::cmp::Reverse;
-use std::hash::{BuildHasher, RandomState};
-use std::num::NonZeroUsize;
-use std::process;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::task;
 
 use super::turns::turns;
 use crate::base::erased::sort_by_key;
-use crate::lease::{Lease, Marker};
+use crate::lease::Lease;
 use crate::store::LockMode;
+use crate::store::reuse::Keeper;
 use crate::types::key::Key;
 
 /// The SQL that receives a list of locks.
@@ -59,22 +55,13 @@ impl Covered {
     }
 
     /// Returns the transactions that the statement has to check, because the call has reused locks.
-    pub(super) fn keepers(&self) -> Vec<i64> {
+    pub(super) fn keepers(&self) -> Vec<Keeper> {
         let of_root = |root: &Lease| root.with_holds(|holds| holds.keepers.clone());
         self.roots().into_iter().flat_map(of_root).collect()
     }
 
-    /// Returns the marker for the statement to leave, if a later call could reuse one of the locks.
-    pub(super) fn marker(&self) -> Option<i32> {
-        self.roots().into_iter().find_map(|root| {
-            let address = root.settings().transaction.filter(|_| needs_marker(root))?;
-            let known = root.with_holds(|holds| holds.marker.value());
-            Some(known.unwrap_or_else(|| marker_of(address)))
-        })
-    }
-
     /// Marks the locks as held by a transaction, and returns them as JSON lists of a key and a token.
-    /// The first list has a third element, with the arguments for the branches of a `Statement`.
+    /// The first list may have a third element, with the arguments for the branches of a `Statement`.
     pub(super) fn hold(&self, receiver: Receiver) -> Value {
         let invalid: Vec<_> = self
             .0
@@ -82,20 +69,11 @@ impl Covered {
             .filter(|it| !it.hold_in_transaction())
             .collect();
         let is_statement = receiver == Receiver::Statement;
-        let marker = self.marker().filter(|_| is_statement);
 
         let mut locks = Vec::new();
         for root in self.roots() {
             let needs_check = root.with_holds(|holds| {
-                let is_first = holds.marker == Marker::Unset;
-                holds.marker = match marker {
-                    Some(new)
-                        if needs_marker(root) && (is_first || holds.marker == Marker::Set(new)) =>
-                    {
-                        Marker::Set(new)
-                    }
-                    _ => Marker::Missing,
-                };
+                holds.is_bare |= !is_statement;
                 !holds.keepers.is_empty()
             });
 
@@ -112,10 +90,19 @@ impl Covered {
         }
 
         if is_statement && let Some(Value::Array(first)) = locks.first_mut() {
-            let (turns, keepers) = (self.turns(), self.keepers());
-            first.push(json!({ "turns": turns, "marker": marker, "keepers": keepers }));
+            first.extend(self.arguments());
         }
         locks.into()
+    }
+
+    /// Returns the arguments for the branches of a `Statement`, if there are any.
+    fn arguments(&self) -> Option<Value> {
+        let describe = |Keeper { id, key }| json!({ "id": id, "key": key });
+        let keepers: Vec<_> = self.keepers().into_iter().map(describe).collect();
+        let turns = self.turns();
+
+        let is_needed = !turns.is_empty() || !keepers.is_empty();
+        is_needed.then(|| json!({ "turns": turns, "keepers": keepers }))
     }
 
     /// Describes the advisory locks that nested calls need. Each key is the responsibility of the
@@ -132,19 +119,4 @@ impl Covered {
         }
         all
     }
-}
-
-/// Returns whether `root` has the kind of lock that a marker makes reusable.
-fn needs_marker(root: &Lease) -> bool {
-    let settings = root.settings();
-    !settings.mode.is_shared() && settings.idempotent.is_none()
-}
-
-/// Returns the marker for the calling task's transaction at `address`. A collision can only make a
-/// call fail that has reused a lock.
-fn marker_of(address: NonZeroUsize) -> i32 {
-    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-
-    let hash = HASHER.hash_one((process::id(), task::try_id(), address));
-    i32::try_from(hash >> 33).unwrap_or_default()
 }

@@ -214,9 +214,9 @@ enum Function {
 
 /// Returns the SQL for `function` in the lock manager's schema. sqlx 0.9 accepts only
 /// `&'static str`, so the text is interned: one string is leaked for each schema and each
-/// of the at most 48 variants that is used.
+/// of the at most 24 variants that is used.
 fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
-    type Texts = BTreeMap<(Function, &'static str, [bool; 3], Arc<str>), &'static str>;
+    type Texts = BTreeMap<(Function, &'static str, [bool; 2], Arc<str>), &'static str>;
     static TEXTS: Mutex<Texts> = Mutex::new(BTreeMap::new());
 
     let covered = Covered::by(lease);
@@ -241,7 +241,6 @@ fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
     let needed = [
         covered.leases().iter().any(Lease::is_nested),
         !covered.keepers().is_empty(),
-        covered.marker().is_some(),
     ];
 
     let mut texts = TEXTS.lock();
@@ -255,7 +254,6 @@ fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
         let branches = [
             include_str!("take_turns.sql"),
             include_str!("check_keepers.sql"),
-            include_str!("leave_marker.sql"),
         ];
         let branches = branches.into_iter().zip(needed);
         let branches: String = branches

@@ -7,7 +7,7 @@ use distlock::{FencingToken, Lease, LockError, LockManager, Mode, distributed_lo
 use harness::eventually::{eventually, soon};
 use harness::postgres::Database;
 use rstest::rstest;
-use sqlx::{PgPool, Postgres};
+use sqlx::{Acquire, PgPool, Postgres};
 
 use super::locks;
 use crate::calls::{FOREVER, hold, release};
@@ -165,6 +165,77 @@ async fn another_transaction_can_use_the_lock_only_if_the_first_one_rolls_back(
         let query = sqlx::raw_sql("SELECT 1").execute(&mut *transaction);
         assert!(query.await.is_err(), "the transaction must have failed");
     }
+}
+
+/// Without `hold`, the function's result is only good if nothing was committed while it was running.
+#[rstest]
+#[case::committed("COMMIT", false)]
+#[case::rolled_back("ROLLBACK", true)]
+#[tokio::test]
+async fn a_call_that_skips_hold_fails_if_another_transaction_commits_under_its_lock(
+    #[case] end: &'static str,
+    #[case] succeeds: bool,
+) {
+    let (_database, pool, locks, other) = shop().await;
+    let mut transaction = pool.begin().await.unwrap();
+    locks.scope(ship(&mut transaction, 1)).await.unwrap();
+    let mut old = replace(&mut transaction, pool.begin().await.unwrap());
+
+    let editing = edit(&mut transaction, async |_| {
+        sqlx::raw_sql(end).execute(&mut *old).await.unwrap();
+        false
+    });
+    let edited = soon("the call", locks.scope(editing)).await;
+
+    if succeeds {
+        edited.unwrap();
+    } else {
+        assert!(matches!(edited, Err(LockError::WouldDeadlock { key, .. }) if key == "shop"));
+    }
+    release(hold(other.lock("shop").wait(FOREVER)).await).await;
+}
+
+/// The lock's row then names a subtransaction instead of the transaction. All the savepoints have
+/// the same address.
+#[tokio::test]
+async fn a_lock_held_under_a_savepoint_is_reused_only_by_the_same_transaction() {
+    let (_database, pool, locks, _) = shop().await;
+    let ship_in_savepoint = async |transaction: &mut Transaction<'static>, id| {
+        let mut savepoint = transaction.begin().await.unwrap();
+        locks.scope(export(&mut savepoint, id)).await?;
+        savepoint.commit().await.unwrap();
+        Ok::<_, LockError>(())
+    };
+
+    // The other transaction has the lower ID, so the subtransactions could also be its own.
+    let (mut own, mut other) = (pool.begin().await.unwrap(), pool.begin().await.unwrap());
+    let query = sqlx::raw_sql("SELECT txid_current()");
+    query.execute(&mut *other).await.unwrap();
+
+    for id in 1..=4 {
+        let transaction = if id < 4 { &mut own } else { &mut other };
+        let shipped = soon("the call", ship_in_savepoint(transaction, id)).await;
+        match shipped {
+            Ok(()) => assert!(id < 4),
+            Err(error) => assert!(id == 4 && matches!(error, LockError::WouldDeadlock { .. })),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_first_call_sends_the_same_statement_as_a_call_that_borrows_no_transaction() {
+    let (_database, pool, locks, _) = shop().await;
+    let guard = hold(locks.lock("order")).await;
+    let plain = postgres::hold_statement(guard.lease()).unwrap();
+
+    let mut transaction = pool.begin().await.unwrap();
+    let editing = edit(&mut transaction, async |lease| {
+        let statement = postgres::hold_statement(lease).unwrap();
+        assert_eq!(statement.sql(), plain.sql());
+        assert_eq!(statement.parameter(), postgres::hold_parameter(lease));
+        true
+    });
+    locks.scope(editing).await.unwrap();
 }
 
 #[tokio::test]

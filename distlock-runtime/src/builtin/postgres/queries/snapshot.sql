@@ -1304,19 +1304,24 @@ SELECT EXISTS (TABLE changed)
 FROM seen;
 
 -- reuse
--- Parameters: text[], text[], text[], text, int4, int8, int4. Planned each time.
+-- Parameters: text[], text[], text[], text, int4, int8. Planned each time.
 WITH asked AS (SELECT *
-    FROM unnest($1, $3) a (key, earlier))
-SELECT fence, keepers
+    FROM unnest($1, $3) a (key, earlier)), keepers AS MATERIALIZED (
+    SELECT txid_current() + (m.xid::text::bigint - txid_current())::bit(32)::integer AS id, min(held.key) AS key
+    FROM (SELECT l.key, l.xmax AS lockers
+        FROM "public".distlock_locks l
+        WHERE $5 = 0
+        AND l.key = ANY ($1) FOR NO KEY UPDATE) held, pg_get_multixact_members(held.lockers) m
+    WHERE m.mode = 'keysh'
+    GROUP BY 1
+)
+SELECT fence, keeper_ids, keeper_keys
 FROM (
     SELECT (SELECT "public".distlock_fence(max(l.fence))
         FROM "public".distlock_locks l
-        WHERE l.key = ANY ($1)) AS fence, ARRAY(SELECT txid_current() - 2147483648 + ((p.objid::bigint - txid_current() + 2147483648) & 4294967295)
-        FROM pg_locks p
-        WHERE $5 = 0
-        AND p.locktype = 'advisory'
-        AND p.objsubid = 2
-        AND p.classid = $7::oid) AS keepers
+        WHERE l.key = ANY ($1)) AS fence, ARRAY(SELECT id
+        FROM keepers) AS keeper_ids, ARRAY(SELECT key
+        FROM keepers) AS keeper_keys
     WHERE CASE WHEN $5 = 0
     AND NOT EXISTS (SELECT
         FROM "public".distlock_locks l
@@ -1346,4 +1351,10 @@ FROM (
                 AND c.token = earlier FOR UPDATE SKIP LOCKED) END)
         FROM asked) END OFFSET 0
 ) found
-WHERE CASE WHEN $5 <> 0 OR keepers <> '{}' THEN "public".distlock_grant($1, $2, $4, $5, $6, fence) IS NOT NULL END;
+WHERE CASE WHEN $5 <> 0 OR keeper_ids <> '{}' THEN "public".distlock_grant($1, $2, $4, $5, $6, fence) IS NOT NULL END;
+
+-- committed
+-- Parameters: int8[]. Planned each time.
+SELECT id
+FROM unnest($1) id
+WHERE txid_status(id) = 'committed';

@@ -95,7 +95,7 @@ fn named(queries: Queries) -> Vec<(&'static str, Query)> {
         ask ask_checking ask_share renew renew_saving release release_saving
         release_unmarking release_share release_suspended release_several fence result download
         transactions_ended forget poll blocked heartbeat status keys result_keys replace
-        replace_held revoke busy_for transfer reuse
+        replace_held revoke busy_for transfer reuse committed
     }
 }
 

@@ -6,17 +6,24 @@
 -- UPDATE`, nothing else can prevent us from locking it `FOR UPDATE`. Changing the row's token leaves
 -- the transaction's row lock in place.
 --
--- For an exclusive lock, `keepers` are the transactions that have left marker $7, which is an
--- advisory lock whose second key is the lower half of the transaction's ID. The upper half is
--- restored from our own ID, which is less than 2^31 away.
-WITH asked AS (SELECT * FROM unnest($1, $3) a (key, earlier))
-SELECT fence, keepers FROM (
+-- For an exclusive lock, `keepers` are the transactions that hold these row locks, each with one of
+-- its keys. We read them last, when we know that we share each row with one of them, because only
+-- then is `xmax` certain to be a multixact. The locking clause gives us the row's newest version. A
+-- member has only the lower half of an ID, so we restore the rest from our own ID, which is less
+-- than 2^31 away.
+WITH asked AS (SELECT * FROM unnest($1, $3) a (key, earlier)),
+keepers AS MATERIALIZED (
+    SELECT txid_current() + (m.xid::text::bigint - txid_current())::bit(32)::integer AS id,
+        min(held.key) AS key
+    FROM (SELECT l.key, l.xmax AS lockers FROM public.distlock_locks l
+            WHERE $5 = 0 AND l.key = ANY ($1) FOR NO KEY UPDATE) held,
+        pg_get_multixact_members(held.lockers) m
+    WHERE m.mode = 'keysh' GROUP BY 1
+)
+SELECT fence, keeper_ids, keeper_keys FROM (
     SELECT (SELECT public.distlock_fence(max(l.fence)) FROM public.distlock_locks l
             WHERE l.key = ANY ($1)) AS fence,
-        ARRAY(SELECT txid_current() - 2147483648
-                + ((p.objid::bigint - txid_current() + 2147483648) & 4294967295)
-            FROM pg_locks p WHERE $5 = 0
-                AND p.locktype = 'advisory' AND p.objsubid = 2 AND p.classid = $7::oid) AS keepers
+        ARRAY(SELECT id FROM keepers) AS keeper_ids, ARRAY(SELECT key FROM keepers) AS keeper_keys
     WHERE CASE
         -- Usually another caller has acquired the lock since, which we can see without a row lock.
         WHEN $5 = 0 AND NOT EXISTS (SELECT FROM public.distlock_locks l
@@ -39,5 +46,5 @@ SELECT fence, keepers FROM (
             FROM asked) END
     OFFSET 0
 ) found
-WHERE CASE WHEN $5 <> 0 OR keepers <> '{}'
+WHERE CASE WHEN $5 <> 0 OR keeper_ids <> '{}'
     THEN public.distlock_grant($1, $2, $4, $5, $6, fence) IS NOT NULL END

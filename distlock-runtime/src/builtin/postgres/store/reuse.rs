@@ -1,5 +1,8 @@
 //! Grants locks that the application's transaction still holds to that transaction's next call.
 
+use std::iter::zip;
+use std::time::Duration;
+
 use serde_json::Value;
 
 use super::queue::mode_code;
@@ -7,7 +10,7 @@ use super::{PostgresStore, fencing_token, keys_and_tokens, millis};
 use crate::base::erased::boxed;
 use crate::builtin::postgres::queries::rows::MaybeRow;
 use crate::builtin::postgres::queries::{Values, owner};
-use crate::store::reuse::{Reuse, Reused};
+use crate::store::reuse::{Keeper, Reuse, Reused};
 use crate::store::{Grant, Lock, Reply, StoreError};
 
 impl Reuse for PostgresStore {
@@ -15,7 +18,6 @@ impl Reuse for PostgresStore {
         &'a self,
         locks: &'a [Lock<'a>],
         earlier: &'a [&'a str],
-        marker: Option<i32>,
     ) -> Reply<'a, Option<Reused>> {
         boxed(async move {
             let Some(lock) = locks.first() else {
@@ -24,7 +26,7 @@ impl Reuse for PostgresStore {
 
             let (keys, tokens) = keys_and_tokens(locks);
             let (owner, mode, ttl) = (owner::stored(lock), mode_code(lock.mode), millis(lock.ttl));
-            let values: Values<'_> = &[&keys, &tokens, &earlier, &owner, &mode, &ttl, &marker];
+            let values: Values<'_> = &[&keys, &tokens, &earlier, &owner, &mode, &ttl];
             let query = &self.queries.reuse;
             let rows = self
                 .query_for(locks, query, values, Value::default, lock.timeout)
@@ -44,8 +46,20 @@ impl Reuse for PostgresStore {
                 fencing_token: fencing_token(fence, lock),
                 contended: false,
             };
-            let keepers = row.get("keepers")?.unwrap_or_default();
+
+            let ids: Vec<i64> = row.get("keeper_ids")?.unwrap_or_default();
+            let keys: Vec<String> = row.get("keeper_keys")?.unwrap_or_default();
+            let keepers = zip(ids, keys).map(|(id, key)| Keeper { id, key }).collect();
             Ok(Some(Reused { grant, keepers }))
+        })
+    }
+
+    fn has_committed<'a>(&'a self, keepers: &'a [Keeper], timeout: Duration) -> Reply<'a, bool> {
+        boxed(async move {
+            let ids: Vec<_> = keepers.iter().map(|keeper| keeper.id).collect();
+            let values: Values<'_> = &[&ids];
+            let rows = self.query(&self.queries.committed, values, timeout).await?;
+            Ok(!rows.is_empty())
         })
     }
 }
