@@ -37,6 +37,7 @@ mod runtimes;
 mod secrets;
 pub(crate) mod sentinel;
 mod sharding_proxy;
+mod share_batches;
 mod shared;
 mod store;
 mod tickets;

@@ -88,6 +88,9 @@ async fn keys_still_expire_if_the_clock_is_set_back_during_a_script() {
     const SHARES: &str = include_str!(
         "../../../../distlock-runtime/src/builtin/redis/protocol/scripts/parts/shares.lua"
     );
+    const ADMISSION: &str = include_str!(
+        "../../../../distlock-runtime/src/builtin/redis/protocol/scripts/parts/admission.lua"
+    );
     let clock = FakeClock::new();
     let server = Server::options()
         .clock(&clock)
@@ -96,6 +99,7 @@ async fn keys_still_expire_if_the_clock_is_set_back_during_a_script() {
         .await;
     let script = format!(
         "{SHARES}
+        {ADMISSION}
         local begin = milliseconds()
         set_share('k', 'r', 'ours', 60000, begin)
         while milliseconds() >= begin do end

@@ -17,7 +17,7 @@ use super::identity::Identity;
 use super::name::RESULT;
 use super::scripts::{
     ACQUIRE, Eval, FREE_UNWAITED, QUEUE, RELEASE, RESERVATION, SHARE, Script, mark_name, millis,
-    pause, store_name,
+    pause, store_name, with_parts,
 };
 use super::value::has_wait_flag;
 use crate::store::{Lock, MarkChange};
@@ -50,7 +50,7 @@ static RELEASING_SHARES: Lazy =
 /// Builds a batch script that handles some cases of `full`. The line `-- include script` in `text`
 /// is replaced with the source of `full`.
 fn script(text: &str, full: &'static Script) -> BatchScript {
-    let text = text.replace("-- include script", full.source.text());
+    let text = with_parts(text).replace("-- include script", full.source.text());
     BatchScript {
         hash: redis::Script::new(&text).get_hash().to_owned(),
         text,

@@ -167,7 +167,7 @@ pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
 }
 
 /// The code that several scripts share, by name. A part replaces the line `-- include <name>`.
-const PARTS: [(&str, &str); 8] = [
+const PARTS: [(&str, &str); 12] = [
     ("value", include_str!("scripts/parts/value.lua")),
     ("holders", include_str!("scripts/parts/holders.lua")),
     ("stored", include_str!("scripts/parts/stored.lua")),
@@ -175,8 +175,23 @@ const PARTS: [(&str, &str); 8] = [
     ("fence", include_str!("scripts/parts/fence.lua")),
     ("reservation", include_str!("scripts/parts/reservation.lua")),
     ("shares", include_str!("scripts/parts/shares.lua")),
+    ("admission", include_str!("scripts/parts/admission.lua")),
+    ("removal", include_str!("scripts/parts/removal.lua")),
+    ("obstacles", include_str!("scripts/parts/obstacles.lua")),
     ("queue", include_str!("scripts/parts/queue.lua")),
+    ("groups", include_str!("scripts/parts/groups.lua")),
 ];
+
+/// Returns the text of a script with its [`PARTS`] included.
+pub(super) fn with_parts(text: &str) -> String {
+    // Normalize line endings, because the source files may have been checked out with CRLF.
+    let with_lf = |text: &str| text.replace("\r\n", "\n");
+    let mut whole = with_lf(text);
+    for (name, part) in PARTS {
+        whole = whole.replace(&format!("-- include {name}\n"), &with_lf(part));
+    }
+    whole
+}
 
 // The suffixes of a lock's helper keys.
 const FENCE: &str = ":fence";
@@ -202,13 +217,7 @@ impl Source {
 
     fn whole(&self) -> &(String, redis::Script) {
         self.whole.get_or_init(|| {
-            // Normalize line endings, because the source files may have been checked out with CRLF.
-            let with_lf = |text: &str| text.replace("\r\n", "\n");
-            let mut whole = with_lf(self.text);
-            for (name, part) in PARTS {
-                whole = whole.replace(&format!("-- include {name}\n"), &with_lf(part));
-            }
-
+            let whole = with_parts(self.text);
             let hashed = redis::Script::new(&whole);
             (whole, hashed)
         })

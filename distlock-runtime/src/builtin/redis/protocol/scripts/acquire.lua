@@ -59,6 +59,8 @@ if type(value) == 'table' then
   end
   -- include reservation
   -- include shares
+  -- include admission
+  -- include obstacles
   local who, remaining, of_others = obstacle(KEYS[1], KEYS[3], '', milliseconds())
   if of_others and ARGV[5] ~= '0' then
     reserve(KEYS[3], '', ARGV[5])

@@ -51,6 +51,8 @@ end
 -- include value
 -- include reservation
 -- include shares
+-- include admission
+-- include obstacles
 -- include queue
 
 local offset = fenced and 2 * n or n
@@ -86,7 +88,8 @@ local function refusal(i)
   if who then
     return {0, who, remaining, i - 1, 0}, of_others
   end
-  local first = kind ~= '' and first_before(KEYS[offset + n + i], lock, reservation, kind, now)
+  local queue = kind ~= '' and KEYS[offset + n + i]
+  local first = queue and redis.call('PTTL', queue) ~= -2 and first_before(queue, lock, reservation, kind, now)
   if first then
     return {0, first, PATIENCE, i - 1, 0}, false
   end

@@ -11,6 +11,7 @@
 
 if ARGV[2] then
   -- include shares
+  -- include removal
   -- include stored
   return release_share(KEYS[1], ARGV[2], stored(KEYS[1], ARGV[2], ARGV[1]), milliseconds())
 end

@@ -14,6 +14,8 @@
 -- include value
 -- include reservation
 -- include shares
+-- include admission
+-- include obstacles
 -- include queue
 
 local now = milliseconds()

@@ -71,6 +71,9 @@ end
 -- Redis recreates these functions on every run, so they are included after the common cases.
 -- include reservation
 -- include shares
+-- include admission
+-- include removal
+-- include obstacles
 -- include stored
 -- include queue
 

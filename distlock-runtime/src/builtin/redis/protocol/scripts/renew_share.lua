@@ -12,6 +12,7 @@
 
 -- include value
 -- include shares
+-- include admission
 -- include stored
 
 local now, value = milliseconds(), stored(KEYS[1], ARGV[3], ARGV[1])

@@ -11,7 +11,6 @@
 -- listed as they are after the revocation, in the format of `holders()`.
 
 -- include value
--- include reservation
 -- include shares
 -- include holders
 

@@ -39,11 +39,13 @@ end
 -- include value
 -- include reservation
 -- include shares
--- include queue
+-- include admission
+-- include obstacles
 
 local now = milliseconds()
 local who, remaining, of_others = obstacle(lock, reservation, kind, now)
-if not who then
+if not who and redis.call('PTTL', queue) ~= -2 then
+  -- include queue
   who, remaining = first_before(queue, lock, reservation, kind, now), PATIENCE
 end
 if who and not is_held_by(lock, kind, value, now) then

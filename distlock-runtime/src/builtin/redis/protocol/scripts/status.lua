@@ -12,7 +12,6 @@
 -- - The `PTTL` of the result.
 
 -- include value
--- include reservation
 -- include shares
 -- include holders
 

@@ -26,6 +26,8 @@
 -- include value
 -- include reservation
 -- include shares
+-- include admission
+-- include obstacles
 -- include queue
 
 local lock, fences, queue, reservation = KEYS[1], KEYS[2], KEYS[3], KEYS[4]

@@ -4,7 +4,12 @@
 -- - `s<store><kind>:<value>`, whose score is the time of its last heartbeat, negated.
 --
 -- `<store>` is the store's 32-character name. A waiter that is silent for a while keeps its place,
--- but other waiters can overtake it.
+-- but other waiters can overtake it. This file requires `obstacles.lua`.
+
+-- The flag that waiters append to an exclusive lock's value. If the flag is absent, the holder can
+-- release the lock without checking the queue. A holder shows that it supports the flag by ending
+-- its value with a slash.
+local WAITED = '+'
 
 -- `PATIENCE` is how long a waiter may be silent before it can be overtaken. `CLAIM` is how long a
 -- waiter has to claim a lock that was handed to it. Both are in milliseconds.
@@ -68,7 +73,7 @@ end
 -- Describes the waiter that is ahead of a new request for a share. Returns nil if nobody is
 -- waiting, or if the lock is reserved for the request's family (see `reservation.lua`).
 local function first_before(queue, lock, reservation, kind, now)
-  if redis.call('PTTL', queue) == -2 or reserved(reservation) == string.sub(kind, 1, 1) then
+  if reserved(reservation) == string.sub(kind, 1, 1) then
     return nil
   end
   local head = first_waiting(queue, lock, now)
@@ -95,6 +100,15 @@ end
 local function notify(lock, member)
   local store, token = string.sub(member, 1, 32), string.match(member, ':([^/]*)', 33)
   redis.pcall('PUBLISH', string.match(lock, '^[^{]*') .. 'waiter:' .. store, token)
+end
+
+-- Acquires the lock, or a share of it.
+local function take(lock, kind, value, ttl, now)
+  if kind ~= '' then
+    set_share(lock, kind, value, ttl, now)
+  elseif redis.call('PTTL', lock) < ttl then
+    redis.call('SET', lock, value, 'PX', ttl)
+  end
 end
 
 -- Hands the lock to the first waiters that can acquire it, and notifies their stores. Each waiter
