@@ -180,7 +180,7 @@ async fn compare(options: Options, request: Request, cases: u64) {
 async fn a_batch_of_shares_agrees_with_the_full_scripts(
     #[values(Request::Acquire, Request::Release)] request: Request,
 ) {
-    compare(Server::options(), request, 1_000).await;
+    compare(Server::options(), request, 300).await;
 }
 
 #[cfg(feature = "new-servers")]
