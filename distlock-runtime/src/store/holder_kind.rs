@@ -71,7 +71,7 @@ mod tests {
         let schema = include_str!("../builtin/postgres/schema.sql");
         let heartbeat = include_str!("../builtin/postgres/sql/heartbeat.sql");
         let queue = include_str!("../builtin/redis/protocol/scripts/parts/queue.lua");
-        let shares = include_str!("../builtin/redis/protocol/scripts/parts/shares.lua");
+        let shares = include_str!("../builtin/redis/protocol/scripts/parts/obstacles.lua");
 
         for (source, kind) in [
             (schema, Waiter),
