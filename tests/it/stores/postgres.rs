@@ -23,6 +23,7 @@ mod reuse;
 mod search_path;
 mod shares;
 mod silence;
+mod tallies;
 mod tickets;
 mod transactions;
 mod unflushed;

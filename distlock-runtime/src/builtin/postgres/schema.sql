@@ -3,6 +3,15 @@
 --
 -- The functions that clients call have two settings. With `force_generic_plan`, a session plans each query once, since planning it takes
 -- as long as running it. With `enable_seqscan = off`, such a plan finds rows by index, so that it stays quick when a table grows.
+-- Some also turn off bitmap scans, which read all of a key's index entries even if the first one is enough.
+--
+-- A key with at least 32 readers or permit holders has a tally, so that a request doesn't have to read them all. The tally is stored in
+-- `distlock_locks.owner`, as four numbers: an upper bound on the holders, their lowest mode, the second in which the first lease was
+-- last known to expire, and the row's `fence`. Every grant changes `fence`, so a grant that doesn't update the tally invalidates it. A
+-- holder may disappear without being subtracted, so the tally can prove that a permit is free, but never that all permits are taken.
+--
+-- Only waiters and reservations have a `place` above 0. Queries for them say so, and look at readers and other callers separately
+-- (`least(mode, 0)`), because that lets them use the optional index `distlock_callers_queued`.
 
 -- A row for each key. It stays after the release, so that the next fencing token is higher.
 CREATE TABLE IF NOT EXISTS public.distlock_locks (
@@ -110,14 +119,20 @@ END $$;
 CREATE OR REPLACE FUNCTION public.distlock_refusal(
     lock_key text, lock_token text, lock_mode integer,
     OUT holder text, OUT until timestamptz, OUT others_share boolean, OUT is_reserved boolean
-) LANGUAGE plpgsql AS $$
+) LANGUAGE plpgsql SET enable_bitmapscan = off AS $$
 DECLARE
     lock public.distlock_locks;
     reservation public.distlock_callers;
     first public.distlock_callers;
+    own_state text;
+    has_tally boolean;
     holders bigint;
     permits integer;
+    earliest timestamptz;
     is_alike boolean;
+    tally text;
+    request jsonb;
+    last_refusal jsonb;
 BEGIN
     -- A holder may ask again.
     IF public.distlock_is_held(lock_key, lock_token) THEN RETURN; END IF;
@@ -132,17 +147,84 @@ BEGIN
         -- transaction is open. A later `distlock_hold` waits for us, and then sees the new holder.
         PERFORM FROM public.distlock_locks l WHERE l.key = lock_key FOR UPDATE SKIP LOCKED;
         IF NOT FOUND THEN
-            holder := lock.owner || ', whose transaction is still open';
+            holder := CASE lock.token WHEN '' THEN 'another caller' ELSE lock.owner END || ', whose transaction is still open';
             until := lock.expires;
             RETURN;
         END IF;
     END IF;
     IF NOT lock.has_callers THEN RETURN; END IF;
 
-    PERFORM public.distlock_remove_ended(lock_key);
-    SELECT count(*), min(c.mode), coalesce(bool_and(sign(c.mode) = sign(lock_mode)), true)
-        INTO holders, permits, is_alike
-        FROM public.distlock_callers c WHERE c.key = lock_key AND c.state = 'holds' AND c.token <> lock_token;
+    has_tally := split_part(lock.owner, ' ', 4) = lock.fence::text;
+    IF has_tally THEN
+        holders := split_part(lock.owner, ' ', 1);
+        permits := split_part(lock.owner, ' ', 2);
+        is_alike := sign(permits) = sign(lock_mode);
+        SELECT c.state INTO own_state FROM public.distlock_callers c WHERE c.key = lock_key AND c.token = lock_token;
+    END IF;
+    IF NOT is_alike AND own_state = 'waits' THEN
+        -- Each release wakes this waiter, and one holder is enough to refuse it.
+        SELECT format('%s and %s others', c.owner, holders - 1), c.expires, true INTO holder, until, others_share
+            FROM public.distlock_callers c WHERE c.key = lock_key AND c.state = 'holds' AND c.expires > clock_timestamp()
+            ORDER BY c.token LIMIT 1;
+        IF FOUND THEN RETURN; END IF;
+    END IF;
+    IF is_alike THEN
+        -- Expired holders can stay until they are in somebody's way, and expired waiters until they reach the front.
+        DELETE FROM public.distlock_callers c WHERE c.ctid = ANY (ARRAY(
+            SELECT e.ctid FROM public.distlock_callers e
+                WHERE e.key = lock_key AND e.place > 0 AND e.expires <= clock_timestamp() AND EXISTS (
+                    SELECT FROM (VALUES (-1), (0)) k (kind) WHERE clock_timestamp() >= (SELECT f.expires FROM public.distlock_callers f
+                        WHERE f.key = lock_key AND f.place > 0 AND least(f.mode, 0) = k.kind ORDER BY f.place LIMIT 1))
+                FOR UPDATE SKIP LOCKED));
+    ELSE
+        PERFORM public.distlock_remove_ended(lock_key);
+    END IF;
+
+    SELECT * INTO reservation FROM public.distlock_callers c
+        WHERE c.key = lock_key AND c.token = '' AND c.state = 'reserves' AND c.expires > clock_timestamp() + c.place * interval '1 ms';
+    is_reserved := sign(reservation.mode) = sign(lock_mode);
+    IF NOT is_reserved AND lock_mode <> 0 THEN
+        holder := 'another caller, which waits for it';
+        until := reservation.expires - reservation.place * interval '1 ms';
+    ELSE
+        -- Readers pass each other, since they get the lock together. Whoever is kept out by a reservation doesn't keep out others.
+        SELECT f.* INTO first FROM (VALUES (-1), (0)) k (kind), LATERAL (SELECT * FROM public.distlock_callers c
+            WHERE c.key = lock_key AND c.place > 0 AND least(c.mode, 0) = k.kind AND c.state = 'waits'
+                AND (is_alike IS NOT TRUE OR c.expires > clock_timestamp())
+                AND (c.mode = 0 OR coalesce(sign(c.mode) = sign(reservation.mode), true)) ORDER BY c.place LIMIT 1) f
+            WHERE k.kind <> -1 OR lock_mode <> -1 ORDER BY f.place LIMIT 1;
+        IF first.token <> lock_token AND NOT EXISTS (SELECT FROM public.distlock_callers c
+            WHERE c.key = lock_key AND c.token = lock_token AND c.state = 'waits' AND c.place < first.place) THEN
+            holder := first.owner || ', which waits for it';
+            until := first.expires;
+        END IF;
+    END IF;
+
+    IF is_alike THEN
+        IF holder IS NOT NULL OR lock_mode = -1 OR holders < least(permits, lock_mode) THEN RETURN; END IF;
+        -- One count serves all members of a batch, because the key's row stays locked.
+        request := jsonb_build_array(statement_timestamp(), lock_key, lock_mode);
+        last_refusal := nullif(current_setting('distlock.last_refusal', true), '');
+        IF last_refusal -> 0 = request AND last_refusal ->> 1 = lock.owner AND own_state IS DISTINCT FROM 'holds'
+            AND (last_refusal ->> 3)::timestamptz > clock_timestamp() THEN
+            holder := last_refusal ->> 2;
+            until := last_refusal ->> 3;
+            RETURN;
+        END IF;
+        PERFORM public.distlock_remove_ended(lock_key);
+    END IF;
+
+    -- The caller's own row doesn't keep it out, but it belongs in the tally.
+    SELECT count(*) FILTER (WHERE c.token <> lock_token), min(c.mode) FILTER (WHERE c.token <> lock_token),
+           coalesce(bool_and(sign(c.mode) = sign(lock_mode)) FILTER (WHERE c.token <> lock_token), true), min(c.expires),
+           CASE WHEN count(*) >= 32 THEN count(*) || ' ' || min(c.mode) END
+        INTO holders, permits, is_alike, earliest, tally
+        FROM public.distlock_callers c WHERE c.key = lock_key AND c.state = 'holds';
+    IF has_tally OR tally IS NOT NULL THEN
+        tally := tally || ' ' || CASE WHEN isfinite(earliest) THEN floor(date_part('epoch', earliest))::bigint ELSE 0 END;
+        tally := coalesce(tally || ' ' || lock.fence, '');
+        UPDATE public.distlock_locks l SET owner = tally WHERE l.key = lock_key AND l.token = '' AND l.owner <> tally;
+    END IF;
     IF NOT is_alike OR holders >= least(permits, lock_mode) AND lock_mode > 0 THEN
         -- One permit is enough for the next caller. A writer needs all readers to leave.
         SELECT c.owner || CASE holders WHEN 1 THEN '' WHEN 2 THEN ' and 1 other' ELSE format(' and %s others', holders - 1) END,
@@ -150,24 +232,9 @@ BEGIN
             INTO holder, until, others_share
             FROM public.distlock_callers c WHERE c.key = lock_key AND c.state = 'holds' AND c.token <> lock_token
             ORDER BY CASE WHEN is_alike THEN c.expires END, c.expires DESC LIMIT 1;
-        RETURN;
-    END IF;
-    SELECT * INTO reservation FROM public.distlock_callers c
-        WHERE c.key = lock_key AND c.state = 'reserves' AND c.expires > clock_timestamp() + c.place * interval '1 ms';
-    is_reserved := sign(reservation.mode) = sign(lock_mode);
-    IF NOT is_reserved AND lock_mode <> 0 THEN
-        holder := 'another caller, which waits for it';
-        until := reservation.expires - reservation.place * interval '1 ms';
-        RETURN;
-    END IF;
-    -- Readers pass each other, since they get the lock together. Whoever is kept out by a reservation doesn't keep out others.
-    SELECT * INTO first FROM public.distlock_callers c
-        WHERE c.key = lock_key AND c.state = 'waits' AND (c.mode <> -1 OR lock_mode <> -1)
-            AND (c.mode = 0 OR coalesce(sign(c.mode) = sign(reservation.mode), true)) ORDER BY c.place LIMIT 1;
-    IF first.token <> lock_token AND NOT EXISTS (SELECT FROM public.distlock_callers c
-        WHERE c.key = lock_key AND c.token = lock_token AND c.state = 'waits' AND c.place < first.place) THEN
-        holder := first.owner || ', which waits for it';
-        until := first.expires;
+        IF request IS NOT NULL THEN
+            PERFORM set_config('distlock.last_refusal', jsonb_build_array(request, tally, holder, until)::text, true);
+        END IF;
     END IF;
 END $$;
 
@@ -190,19 +257,21 @@ CREATE OR REPLACE FUNCTION public.distlock_acquire_or_queue(
     idempotent text[], waits boolean, patience bigint,
     OUT fence bigint, OUT contended boolean, OUT result text,
     OUT refused integer, OUT holder text, OUT remaining bigint, OUT is_first boolean
-) LANGUAGE plpgsql SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
+) LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     refusal record;
     is_reserved boolean := false;
 BEGIN
     PERFORM public.distlock_lock_rows(keys);
-    IF EXISTS (SELECT FROM public.distlock_callers c
-        WHERE c.key = ANY (keys) AND c.token = ANY (tokens) AND c.state = 'left' AND c.expires > clock_timestamp()) THEN
-        -- This request comes after the release. Nobody waits for its answer.
-        refused := 1;
-        holder := 'nobody';
-        RETURN;
-    END IF;
+    FOR i IN 1 .. cardinality(keys) LOOP
+        IF EXISTS (SELECT FROM public.distlock_callers c
+            WHERE c.key = keys[i] AND c.token = tokens[i] AND c.state = 'left' AND c.expires > clock_timestamp()) THEN
+            -- This request comes after the release. Nobody waits for its answer.
+            refused := 1;
+            holder := 'nobody';
+            RETURN;
+        END IF;
+    END LOOP;
     FOR i IN 1 .. cardinality(keys) LOOP
         refusal := public.distlock_refusal(keys[i], tokens[i], lock_mode);
         IF refusal.holder IS NOT NULL THEN
@@ -224,7 +293,7 @@ BEGIN
         IF is_reserved THEN
             -- The reservation has been used.
             UPDATE public.distlock_callers c SET expires = least(c.expires, clock_timestamp() + c.place * interval '1 ms')
-                WHERE c.key = ANY (keys) AND c.state = 'reserves' AND sign(c.mode) = sign(lock_mode);
+                WHERE c.key = ANY (keys) AND c.token = '' AND c.state = 'reserves' AND sign(c.mode) = sign(lock_mode);
         END IF;
         RETURN;
     END IF;
@@ -237,15 +306,19 @@ BEGIN
     ELSIF waits THEN
         INSERT INTO public.distlock_callers AS c
             SELECT asked.key, asked.token, lock_owner, lock_mode, 'waits',
-                   (SELECT coalesce(max(o.place), 0) + 1 FROM public.distlock_callers o WHERE o.key = asked.key),
+                   (SELECT coalesce(max(o.place), 0) + 1 FROM (VALUES (-1), (0)) k (kind), LATERAL (
+                       SELECT q.place FROM public.distlock_callers q
+                           WHERE q.key = asked.key AND q.place > 0 AND least(q.mode, 0) = k.kind ORDER BY q.place DESC LIMIT 1) o),
                    clock_timestamp() + patience * interval '1 ms'
             FROM unnest(keys, tokens) AS asked (key, token)
             ON CONFLICT (key, token) DO UPDATE SET expires = excluded.expires;
         UPDATE public.distlock_locks l SET has_callers = true WHERE l.key = ANY (keys) AND NOT l.has_callers;
         -- The first caller asks again when the holder's lease ends. If an open transaction keeps the lock, `remaining` is 0, because its
         -- end isn't known.
-        is_first := remaining > 0 AND tokens[1] = (SELECT c.token FROM public.distlock_callers c
-            WHERE c.key = keys[1] AND c.state = 'waits' ORDER BY c.place LIMIT 1);
+        is_first := remaining > 0 AND tokens[1] = (SELECT f.token FROM (VALUES (-1), (0)) k (kind), LATERAL (
+            SELECT c.token, c.place FROM public.distlock_callers c
+                WHERE c.key = keys[1] AND c.place > 0 AND least(c.mode, 0) = k.kind AND c.state = 'waits' ORDER BY c.place LIMIT 1) f
+            ORDER BY f.place LIMIT 1);
     ELSIF refusal.others_share AND patience > 0 THEN
         -- The lock is reserved until the next request, which needs some time. For `patience` after that, nobody can reserve it again, so
         -- the others get in.
@@ -262,6 +335,8 @@ CREATE OR REPLACE FUNCTION public.distlock_grant(
 ) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     until timestamptz := clock_timestamp() + ttl * interval '1 ms';
+    lock_key text;
+    tally bigint[];
 BEGIN
     IF lock_mode = 0 THEN
         DELETE FROM public.distlock_callers c WHERE c.key = ANY (keys) AND c.token = ANY (tokens);
@@ -273,27 +348,48 @@ BEGIN
         INSERT INTO public.distlock_callers AS c
             SELECT asked.key, asked.token, lock_owner, lock_mode, 'holds', 0, until FROM unnest(keys, tokens) AS asked (key, token)
             ON CONFLICT (key, token) DO UPDATE SET mode = excluded.mode, state = 'holds', place = 0, expires = excluded.expires;
-        -- If the clock is set back, the lease of the last exclusive holder must not begin again.
-        UPDATE public.distlock_locks l SET token = '', expires = '-infinity', fence = new_fence, has_callers = true
-            WHERE l.key = ANY (keys);
-        -- There may be another permit. Each caller wakes the next one.
-        IF lock_mode > 0 THEN
-            PERFORM public.distlock_notify(k, false) FROM unnest(keys) k;
-        END IF;
+        FOREACH lock_key IN ARRAY keys LOOP
+            -- If the clock is set back, the lease of the last exclusive holder must not begin again.
+            UPDATE public.distlock_locks l SET token = '', expires = '-infinity', fence = new_fence, has_callers = true,
+                    owner = CASE WHEN split_part(l.owner, ' ', 4) = l.fence::text THEN concat_ws(' ',
+                        split_part(l.owner, ' ', 1)::bigint + 1,
+                        CASE WHEN sign(split_part(l.owner, ' ', 2)::integer) = sign(lock_mode)
+                            THEN least(split_part(l.owner, ' ', 2)::integer, lock_mode) ELSE lock_mode END,
+                        least(split_part(l.owner, ' ', 3)::bigint, floor(date_part('epoch', until))::bigint),
+                        new_fence) ELSE '' END
+                WHERE l.key = lock_key RETURNING string_to_array(l.owner, ' ')::bigint[] INTO tally;
+            -- There may be another permit, so each caller wakes the next one. If the tally is full, the next caller would only count the
+            -- holders. It then needs waking only to learn of a lease that may expire before its next heartbeat.
+            CONTINUE WHEN lock_mode = -1 OR tally[1] >= lock_mode AND tally[3] > date_part('epoch', clock_timestamp()) + 1;
+            PERFORM public.distlock_notify(lock_key, false);
+        END LOOP;
     END IF;
-    RETURN EXISTS (SELECT FROM public.distlock_callers c WHERE c.key = ANY (keys) AND c.state = 'waits');
+    RETURN EXISTS (SELECT FROM public.distlock_callers c WHERE c.key = ANY (keys) AND c.place > 0 AND c.state = 'waits');
 END $$;
 
 -- Wakes the first caller in the queue, who may get the lock now. If that's a reader, all readers may get it together. If there is a
 -- result, all callers may want it.
 CREATE OR REPLACE FUNCTION public.distlock_notify(lock_key text, has_result boolean) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    first record;
 BEGIN
-    PERFORM pg_notify('distlock', c.token)
-        FROM public.distlock_callers c, (
-            SELECT f.place, f.mode FROM public.distlock_callers f
-                WHERE f.key = lock_key AND f.state = 'waits' AND f.expires > clock_timestamp() ORDER BY f.place LIMIT 1) first
-        WHERE c.key = lock_key AND c.state = 'waits'
-            AND (has_result OR c.place = first.place OR c.mode = -1 AND first.mode = -1);
+    -- Usually nobody waits.
+    PERFORM FROM public.distlock_callers c WHERE c.key = lock_key AND c.place > 0 ORDER BY least(c.mode, 0), c.place LIMIT 1;
+    IF NOT FOUND THEN RETURN; END IF;
+
+    SELECT k.kind, f.place INTO first FROM (VALUES (-1), (0)) k (kind), LATERAL (SELECT c.place FROM public.distlock_callers c
+        WHERE c.key = lock_key AND c.place > 0 AND least(c.mode, 0) = k.kind AND c.state = 'waits' AND c.expires > clock_timestamp()
+        ORDER BY c.place LIMIT 1) f ORDER BY f.place LIMIT 1;
+    IF has_result THEN
+        PERFORM pg_notify('distlock', c.token) FROM public.distlock_callers c
+            WHERE c.key = lock_key AND c.place > 0 AND c.state = 'waits';
+    ELSIF first.kind = -1 THEN
+        PERFORM pg_notify('distlock', c.token) FROM public.distlock_callers c
+            WHERE c.key = lock_key AND c.place > 0 AND least(c.mode, 0) = -1 AND c.state = 'waits';
+    ELSE
+        PERFORM pg_notify('distlock', c.token) FROM public.distlock_callers c
+            WHERE c.key = lock_key AND c.place > 0 AND least(c.mode, 0) = 0 AND c.place = first.place AND c.state = 'waits';
+    END IF;
 END $$;
 
 -- Whether a caller holds a lock.
@@ -333,6 +429,7 @@ CREATE OR REPLACE FUNCTION public.distlock_release(
 ) RETURNS boolean LANGUAGE plpgsql SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     held boolean;
+    is_tallied boolean;
 BEGIN
     IF NOT in_doubt THEN
         UPDATE public.distlock_locks l SET expires = '-infinity'
@@ -348,6 +445,8 @@ BEGIN
 
     PERFORM public.distlock_lock_rows(ARRAY[lock_key]);
     held := public.distlock_is_held(lock_key, lock_token);
+    -- A revocation leaves two rows for one holder, and a transaction may still hold on to the other row.
+    is_tallied := held AND right(lock_token, 8) <> '.revoked';
     IF held AND new_result IS NOT NULL THEN
         held := public.distlock_save_result(lock_key, new_result, keep);
     ELSIF new_result IS NOT NULL THEN
@@ -356,14 +455,23 @@ BEGIN
     END IF;
     UPDATE public.distlock_callers c SET expires = '-infinity'
         WHERE c.key = lock_key AND c.token = lock_token AND c.state <> 'left';
-    PERFORM public.distlock_remove_ended(lock_key);
+    IF EXISTS (SELECT FROM public.distlock_locks l WHERE l.key = lock_key AND split_part(l.owner, ' ', 4) = l.fence::text) THEN
+        DELETE FROM public.distlock_callers c WHERE c.ctid = (SELECT e.ctid FROM public.distlock_callers e
+            WHERE e.key = lock_key AND e.token = lock_token AND e.expires <= clock_timestamp() FOR UPDATE SKIP LOCKED);
+        is_tallied := is_tallied AND FOUND;
+    ELSE
+        PERFORM public.distlock_remove_ended(lock_key);
+        is_tallied := false;
+    END IF;
     IF in_doubt THEN
         INSERT INTO public.distlock_callers
             VALUES (lock_key, lock_token, '', 0, 'left', 0, clock_timestamp() + interval '1 min') ON CONFLICT DO NOTHING;
     END IF;
     UPDATE public.distlock_locks l
         SET expires = CASE WHEN l.token = lock_token THEN '-infinity' ELSE l.expires END,
-            has_callers = EXISTS (SELECT FROM public.distlock_callers c WHERE c.key = lock_key)
+            owner = CASE WHEN NOT is_tallied THEN l.owner WHEN split_part(l.owner, ' ', 1)::bigint <= 32 THEN ''
+                ELSE split_part(l.owner, ' ', 1)::bigint - 1 || substr(l.owner, strpos(l.owner, ' ')) END,
+            has_callers = is_tallied OR EXISTS (SELECT FROM public.distlock_callers c WHERE c.key = lock_key)
         WHERE l.key = lock_key;
     PERFORM public.distlock_notify(lock_key, new_result IS NOT NULL);
     RETURN held;

@@ -2,9 +2,10 @@
 
 use distlock::postgres;
 use distlock::store::Severity;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use harness::eventually::{eventually, soon};
 use harness::postgres::Database;
+use rstest::rstest;
 
 use super::late::{has_row, sweep};
 use super::{client, fencing_token};
@@ -326,25 +327,41 @@ async fn a_failed_migration_suggests_a_fix() {
     );
 }
 
-/// Schema 1 differs only in `distlock_clean`, which this version never calls.
+/// The functions of these schemas still work, so a user that can't replace them keeps running.
+#[rstest]
+#[case::schema_1(include_str!("../../../fixtures/format-1/postgres-schema.sql"))]
+#[case::schema_2(include_str!("../../../fixtures/releases/c90beb6/postgres-schema.sql"))]
 #[tokio::test]
-async fn schema_1_needs_no_migration_and_keeps_its_unused_function() {
+async fn an_outdated_schema_works_until_its_owner_migrates_it(#[case] schema: &str) {
     let database = Database::create().await;
     let role = format!("weak_{}", fastrand::u64(..));
     let setup = format!(
-        "{} CREATE ROLE {role} LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}",
-        include_str!("../../../fixtures/format-1/postgres-schema.sql")
+        "{schema} CREATE ROLE {role} LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}"
     );
     let owner = client(&database.url()).await;
     owner.batch_execute(&setup).await.unwrap();
 
     let weak = super::locks(&database.url().replace("postgres@", &format!("{role}@"))).await;
-    acquire_and_release(weak.lock("k")).await;
-    let findings = weak.store().diagnose(LONG).await;
-    let tables = findings.iter().find(|it| it.check == "tables").unwrap();
-    assert_eq!(tables.severity, Severity::Ok, "{tables:?}");
+    let permit = || weak.lock("k").permits(40).acquire();
+    let mut held = try_join_all((0..40).map(|_| permit())).await.unwrap();
+    let severities = async || {
+        let findings = weak.store().diagnose(LONG).await.into_iter();
+        let tables = findings.filter(|it| it.check == "tables");
+        tables.map(|it| it.severity).collect::<Vec<_>>()
+    };
+    assert_eq!(severities().await, [Severity::Warning; 2]);
 
     super::locks(&database.url()).await;
+    eventually("the index", async || severities().await == [Severity::Ok]).await;
+    assert!(permit().await.unwrap_err().is_busy());
+    held.pop().unwrap().release().await.unwrap();
+    let _last = permit().await.unwrap();
+
+    // Earlier releases may call this function.
     let function = "SELECT FROM pg_proc WHERE proname = 'distlock_clean'";
-    assert_eq!(database.query(function).await.len(), 1);
+    let functions = database.query(function).await;
+    assert_eq!(
+        functions.len(),
+        usize::from(schema.contains("distlock_clean"))
+    );
 }

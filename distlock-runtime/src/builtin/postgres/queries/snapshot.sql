@@ -258,20 +258,33 @@ WITH members AS (
     FROM ROWS FROM (json_to_recordset($1::json) AS (keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, is_plain_share boolean)) WITH ORDINALITY member
     ORDER BY 1, ordinality
 ), shares AS (
-    SELECT m.keys[1] AS key, m.*
+    SELECT key, tokens, owner, mode, ttl, holders + number AS total
     FROM (
-        SELECT *, row_number() OVER (by_key
-            ORDER BY ordinality) AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
-        FROM members
-        WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys)
-    ) m, LATERAL (
-        SELECT count(*), bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
-        FROM "public".distlock_callers c
-        WHERE c.key = m.keys[1]
-    ) holders
-    WHERE m.same_mode
-    AND holders.has_others IS NOT TRUE
-    AND (m.mode = -1 OR holders.count + m.number <= m.mode)
+        SELECT *, coalesce(max(CASE WHEN number = 1 THEN (
+                    SELECT CASE WHEN seen.token <> '' OR (SELECT true
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key
+                        AND c.place > 0
+                        ORDER BY least(c.mode, 0), c.place LIMIT 1) THEN -1 WHEN split_part(seen.owner, ' ', 4) <> seen.fence::text THEN (
+                        SELECT CASE WHEN bool_or(c.state <> 'holds' OR c.mode <> m.mode) THEN -1
+                        ELSE count(*) END
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key) WHEN split_part(seen.owner, ' ', 2) <> m.mode::text THEN -1
+                    ELSE split_part(seen.owner, ' ', 1)::bigint END
+                    FROM "public".distlock_locks seen
+                    WHERE seen.key = m.key
+                ) END) OVER (PARTITION BY key), 0) AS holders
+        FROM (
+            SELECT keys[1] AS key, tokens, owner, mode, ttl, row_number() OVER by_key AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
+            FROM members
+            WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys[1]
+                ORDER BY ordinality ROWS BETWEEN UNBOUNDED PRECEDING
+                AND UNBOUNDED FOLLOWING)
+        ) m
+        WHERE same_mode
+    ) m
+    WHERE holders >= 0
+    AND (mode = -1 OR holders + number <= mode)
 ), claimed AS (
     INSERT INTO "public".distlock_locks AS l (key, has_callers, fence)
     SELECT key, key IN (SELECT key
@@ -279,7 +292,12 @@ WITH members AS (
     FROM (SELECT DISTINCT unnest(keys) AS key
         FROM members) asked
     ORDER BY key
-    ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = "public".distlock_fence(l.fence)
+    ON CONFLICT (key) DO UPDATE SET has_callers = true, (fence, owner) = (
+        SELECT next, CASE WHEN total > 32 THEN concat_ws(' ', total, mode, 0, next)
+        ELSE '' END
+        FROM (SELECT max(s.total) AS total, min(s.mode) AS mode, "public".distlock_fence(l.fence) AS next
+            FROM shares s
+            WHERE s.key = l.key) tally)
     WHERE excluded.has_callers
     AND l.token = ''
     AND l.ctid = (SELECT seen.ctid
@@ -366,20 +384,33 @@ WITH members AS (
     FROM ROWS FROM (json_to_recordset($1::json) AS (keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, is_plain_share boolean)) WITH ORDINALITY member
     ORDER BY 1, ordinality
 ), shares AS (
-    SELECT m.keys[1] AS key, m.*
+    SELECT key, tokens, owner, mode, ttl, holders + number AS total
     FROM (
-        SELECT *, row_number() OVER (by_key
-            ORDER BY ordinality) AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
-        FROM members
-        WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys)
-    ) m, LATERAL (
-        SELECT count(*), bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
-        FROM "public".distlock_callers c
-        WHERE c.key = m.keys[1]
-    ) holders
-    WHERE m.same_mode
-    AND holders.has_others IS NOT TRUE
-    AND (m.mode = -1 OR holders.count + m.number <= m.mode)
+        SELECT *, coalesce(max(CASE WHEN number = 1 THEN (
+                    SELECT CASE WHEN seen.token <> '' OR (SELECT true
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key
+                        AND c.place > 0
+                        ORDER BY least(c.mode, 0), c.place LIMIT 1) THEN -1 WHEN split_part(seen.owner, ' ', 4) <> seen.fence::text THEN (
+                        SELECT CASE WHEN bool_or(c.state <> 'holds' OR c.mode <> m.mode) THEN -1
+                        ELSE count(*) END
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key) WHEN split_part(seen.owner, ' ', 2) <> m.mode::text THEN -1
+                    ELSE split_part(seen.owner, ' ', 1)::bigint END
+                    FROM "public".distlock_locks seen
+                    WHERE seen.key = m.key
+                ) END) OVER (PARTITION BY key), 0) AS holders
+        FROM (
+            SELECT keys[1] AS key, tokens, owner, mode, ttl, row_number() OVER by_key AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
+            FROM members
+            WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys[1]
+                ORDER BY ordinality ROWS BETWEEN UNBOUNDED PRECEDING
+                AND UNBOUNDED FOLLOWING)
+        ) m
+        WHERE same_mode
+    ) m
+    WHERE holders >= 0
+    AND (mode = -1 OR holders + number <= mode)
 ), claimed AS (
     INSERT INTO "public".distlock_locks AS l (key, has_callers, fence)
     SELECT key, key IN (SELECT key
@@ -387,7 +418,12 @@ WITH members AS (
     FROM (SELECT DISTINCT unnest(keys) AS key
         FROM members) asked
     ORDER BY key
-    ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = "public".distlock_fence(l.fence)
+    ON CONFLICT (key) DO UPDATE SET has_callers = true, (fence, owner) = (
+        SELECT next, CASE WHEN total > 32 THEN concat_ws(' ', total, mode, 0, next)
+        ELSE '' END
+        FROM (SELECT max(s.total) AS total, min(s.mode) AS mode, "public".distlock_fence(l.fence) AS next
+            FROM shares s
+            WHERE s.key = l.key) tally)
     WHERE excluded.has_callers
     AND l.token = ''
     AND l.ctid = (SELECT seen.ctid
@@ -441,20 +477,33 @@ WITH members AS (
     FROM ROWS FROM (json_to_recordset($1::json) AS (keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, is_plain_share boolean)) WITH ORDINALITY member
     ORDER BY 1, ordinality
 ), shares AS (
-    SELECT m.keys[1] AS key, m.*
+    SELECT key, tokens, owner, mode, ttl, holders + number AS total
     FROM (
-        SELECT *, row_number() OVER (by_key
-            ORDER BY ordinality) AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
-        FROM members
-        WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys)
-    ) m, LATERAL (
-        SELECT count(*), bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
-        FROM "public".distlock_callers c
-        WHERE c.key = m.keys[1]
-    ) holders
-    WHERE m.same_mode
-    AND holders.has_others IS NOT TRUE
-    AND (m.mode = -1 OR holders.count + m.number <= m.mode)
+        SELECT *, coalesce(max(CASE WHEN number = 1 THEN (
+                    SELECT CASE WHEN seen.token <> '' OR (SELECT true
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key
+                        AND c.place > 0
+                        ORDER BY least(c.mode, 0), c.place LIMIT 1) THEN -1 WHEN split_part(seen.owner, ' ', 4) <> seen.fence::text THEN (
+                        SELECT CASE WHEN bool_or(c.state <> 'holds' OR c.mode <> m.mode) THEN -1
+                        ELSE count(*) END
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key) WHEN split_part(seen.owner, ' ', 2) <> m.mode::text THEN -1
+                    ELSE split_part(seen.owner, ' ', 1)::bigint END
+                    FROM "public".distlock_locks seen
+                    WHERE seen.key = m.key
+                ) END) OVER (PARTITION BY key), 0) AS holders
+        FROM (
+            SELECT keys[1] AS key, tokens, owner, mode, ttl, row_number() OVER by_key AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
+            FROM members
+            WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys[1]
+                ORDER BY ordinality ROWS BETWEEN UNBOUNDED PRECEDING
+                AND UNBOUNDED FOLLOWING)
+        ) m
+        WHERE same_mode
+    ) m
+    WHERE holders >= 0
+    AND (mode = -1 OR holders + number <= mode)
 ), claimed AS (
     INSERT INTO "public".distlock_locks AS l (key, has_callers, fence)
     SELECT key, key IN (SELECT key
@@ -462,7 +511,12 @@ WITH members AS (
     FROM (SELECT DISTINCT unnest(keys) AS key
         FROM members) asked
     ORDER BY key
-    ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = "public".distlock_fence(l.fence)
+    ON CONFLICT (key) DO UPDATE SET has_callers = true, (fence, owner) = (
+        SELECT next, CASE WHEN total > 32 THEN concat_ws(' ', total, mode, 0, next)
+        ELSE '' END
+        FROM (SELECT max(s.total) AS total, min(s.mode) AS mode, "public".distlock_fence(l.fence) AS next
+            FROM shares s
+            WHERE s.key = l.key) tally)
     WHERE excluded.has_callers
     AND l.token = ''
     AND l.ctid = (SELECT seen.ctid
@@ -516,20 +570,33 @@ WITH members AS (
     FROM ROWS FROM (json_to_recordset($1::json) AS (keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, is_plain_share boolean, mark_key text)) WITH ORDINALITY member
     ORDER BY 1, ordinality
 ), shares AS (
-    SELECT m.keys[1] AS key, m.*
+    SELECT key, tokens, owner, mode, ttl, holders + number AS total
     FROM (
-        SELECT *, row_number() OVER (by_key
-            ORDER BY ordinality) AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
-        FROM members
-        WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys)
-    ) m, LATERAL (
-        SELECT count(*), bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
-        FROM "public".distlock_callers c
-        WHERE c.key = m.keys[1]
-    ) holders
-    WHERE m.same_mode
-    AND holders.has_others IS NOT TRUE
-    AND (m.mode = -1 OR holders.count + m.number <= m.mode)
+        SELECT *, coalesce(max(CASE WHEN number = 1 THEN (
+                    SELECT CASE WHEN seen.token <> '' OR (SELECT true
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key
+                        AND c.place > 0
+                        ORDER BY least(c.mode, 0), c.place LIMIT 1) THEN -1 WHEN split_part(seen.owner, ' ', 4) <> seen.fence::text THEN (
+                        SELECT CASE WHEN bool_or(c.state <> 'holds' OR c.mode <> m.mode) THEN -1
+                        ELSE count(*) END
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key) WHEN split_part(seen.owner, ' ', 2) <> m.mode::text THEN -1
+                    ELSE split_part(seen.owner, ' ', 1)::bigint END
+                    FROM "public".distlock_locks seen
+                    WHERE seen.key = m.key
+                ) END) OVER (PARTITION BY key), 0) AS holders
+        FROM (
+            SELECT keys[1] AS key, tokens, owner, mode, ttl, row_number() OVER by_key AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
+            FROM members
+            WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys[1]
+                ORDER BY ordinality ROWS BETWEEN UNBOUNDED PRECEDING
+                AND UNBOUNDED FOLLOWING)
+        ) m
+        WHERE same_mode
+    ) m
+    WHERE holders >= 0
+    AND (mode = -1 OR holders + number <= mode)
 ), claimed AS (
     INSERT INTO "public".distlock_locks AS l (key, has_callers, fence)
     SELECT key, key IN (SELECT key
@@ -537,7 +604,12 @@ WITH members AS (
     FROM (SELECT DISTINCT unnest(keys) AS key
         FROM members) asked
     ORDER BY key
-    ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = "public".distlock_fence(l.fence)
+    ON CONFLICT (key) DO UPDATE SET has_callers = true, (fence, owner) = (
+        SELECT next, CASE WHEN total > 32 THEN concat_ws(' ', total, mode, 0, next)
+        ELSE '' END
+        FROM (SELECT max(s.total) AS total, min(s.mode) AS mode, "public".distlock_fence(l.fence) AS next
+            FROM shares s
+            WHERE s.key = l.key) tally)
     WHERE excluded.has_callers
     AND l.token = ''
     AND l.ctid = (SELECT seen.ctid
@@ -581,10 +653,13 @@ WITH claimed AS (
     INSERT INTO "public".distlock_locks AS l (key, has_callers, fence) VALUES ($1[1], true, "public".distlock_fence(0))
     ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = "public".distlock_fence(l.fence)
     WHERE l.token = ''
+    AND split_part(l.owner, ' ', 4) <> l.fence::text
     AND l.ctid = (SELECT seen.ctid
         FROM "public".distlock_locks seen
         WHERE seen.key = l.key)
-    AND (SELECT ($4 = -1 OR count(*) < $4)
+    AND (SELECT count(*) < CASE WHEN $4 BETWEEN 1
+        AND 32 THEN $4
+        ELSE 32 END
         AND bool_or(c.state <> 'holds' OR c.mode <> $4 OR c.token = $2[1]) IS NOT TRUE
         FROM "public".distlock_callers c
         WHERE c.key = l.key)
@@ -615,20 +690,33 @@ WITH members AS (
     FROM ROWS FROM (json_to_recordset($1::json) AS (keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, is_plain_share boolean)) WITH ORDINALITY member
     ORDER BY 1, ordinality
 ), shares AS (
-    SELECT m.keys[1] AS key, m.*
+    SELECT key, tokens, owner, mode, ttl, holders + number AS total
     FROM (
-        SELECT *, row_number() OVER (by_key
-            ORDER BY ordinality) AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
-        FROM members
-        WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys)
-    ) m, LATERAL (
-        SELECT count(*), bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
-        FROM "public".distlock_callers c
-        WHERE c.key = m.keys[1]
-    ) holders
-    WHERE m.same_mode
-    AND holders.has_others IS NOT TRUE
-    AND (m.mode = -1 OR holders.count + m.number <= m.mode)
+        SELECT *, coalesce(max(CASE WHEN number = 1 THEN (
+                    SELECT CASE WHEN seen.token <> '' OR (SELECT true
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key
+                        AND c.place > 0
+                        ORDER BY least(c.mode, 0), c.place LIMIT 1) THEN -1 WHEN split_part(seen.owner, ' ', 4) <> seen.fence::text THEN (
+                        SELECT CASE WHEN bool_or(c.state <> 'holds' OR c.mode <> m.mode) THEN -1
+                        ELSE count(*) END
+                        FROM "public".distlock_callers c
+                        WHERE c.key = seen.key) WHEN split_part(seen.owner, ' ', 2) <> m.mode::text THEN -1
+                    ELSE split_part(seen.owner, ' ', 1)::bigint END
+                    FROM "public".distlock_locks seen
+                    WHERE seen.key = m.key
+                ) END) OVER (PARTITION BY key), 0) AS holders
+        FROM (
+            SELECT keys[1] AS key, tokens, owner, mode, ttl, row_number() OVER by_key AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
+            FROM members
+            WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys[1]
+                ORDER BY ordinality ROWS BETWEEN UNBOUNDED PRECEDING
+                AND UNBOUNDED FOLLOWING)
+        ) m
+        WHERE same_mode
+    ) m
+    WHERE holders >= 0
+    AND (mode = -1 OR holders + number <= mode)
 ), claimed AS (
     INSERT INTO "public".distlock_locks AS l (key, has_callers, fence)
     SELECT key, key IN (SELECT key
@@ -636,7 +724,12 @@ WITH members AS (
     FROM (SELECT DISTINCT unnest(keys) AS key
         FROM members) asked
     ORDER BY key
-    ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = "public".distlock_fence(l.fence)
+    ON CONFLICT (key) DO UPDATE SET has_callers = true, (fence, owner) = (
+        SELECT next, CASE WHEN total > 32 THEN concat_ws(' ', total, mode, 0, next)
+        ELSE '' END
+        FROM (SELECT max(s.total) AS total, min(s.mode) AS mode, "public".distlock_fence(l.fence) AS next
+            FROM shares s
+            WHERE s.key = l.key) tally)
     WHERE excluded.has_callers
     AND l.token = ''
     AND l.ctid = (SELECT seen.ctid
@@ -805,7 +898,8 @@ WITH ended AS (
         FROM "public".distlock_callers c
         WHERE c.key = (SELECT l.key
             FROM "public".distlock_locks l
-            WHERE l.key = $1 FOR NO KEY UPDATE)
+            WHERE l.key = $1
+            AND split_part(l.owner, ' ', 4) <> l.fence::text FOR NO KEY UPDATE)
         AND c.token = $2
         AND c.state = 'holds'
         AND c.expires > clock_timestamp() FOR UPDATE SKIP LOCKED)
@@ -824,8 +918,8 @@ WITH members AS (
     FROM ROWS FROM (json_to_recordset($1::json) AS (key text, token text, result text, keep bigint, unanswered boolean)) WITH ORDINALITY member
     ORDER BY 1, ordinality
 ), locked AS (
-    SELECT m.*
-    FROM members m, LATERAL (SELECT l.key
+    SELECT m.*, l.has_tally
+    FROM members m, LATERAL (SELECT l.key, split_part(l.owner, ' ', 4) = l.fence::text AS has_tally
         FROM "public".distlock_locks l
         WHERE l.key = m.key FOR NO KEY UPDATE) l, LATERAL (SELECT
         FROM "public".distlock_callers c
@@ -845,6 +939,18 @@ WITH members AS (
                 AND NOT l.unanswered FOR UPDATE SKIP LOCKED
             ) share))
     RETURNING key, token
+), tallied AS (
+    UPDATE "public".distlock_locks l SET owner = (
+        SELECT CASE WHEN remaining < 32 THEN ''
+        ELSE remaining || substr(l.owner, strpos(l.owner, ' ')) END
+        FROM (SELECT split_part(l.owner, ' ', 1)::bigint - count(*) AS remaining
+            FROM ended e
+            WHERE e.key = l.key) tally)
+    WHERE l.key = ANY (ARRAY(SELECT key
+            FROM locked
+            WHERE has_tally))
+    AND split_part(l.owner, ' ', 4) = l.fence::text
+    RETURNING 1
 )
 SELECT CASE WHEN NOT unanswered
 AND (key, token) IN (SELECT *
@@ -853,7 +959,8 @@ ELSE CASE WHEN "public".distlock_release(key, token, result, keep, unanswered) T
 ELSE "public".distlock_release(key, token || '.revoked', result, keep, false) END END, ordinality
 FROM members
 WHERE (SELECT count(*)
-    FROM ended) >= 0
+    FROM ended) + (SELECT count(*)
+    FROM tallied) >= 0
 AND (SELECT set_config('synchronous_commit', 'off', true) || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL;
 
 -- release_suspended
@@ -927,13 +1034,14 @@ SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || co
         FROM "public".distlock_locks r
         WHERE r.key = $1[refused]
         AND right(r.token, 8) = '.revoked'
-        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, (
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, CASE WHEN fence IS NULL THEN (
     SELECT coalesce(array_position(array_agg(c.token
                 ORDER BY c.place), $2[1]) - 1, count(*))
     FROM "public".distlock_callers c
     WHERE c.key = $1[1]
+    AND c.place > 0
     AND c.state = 'waits'
-) AS ahead
+) END AS ahead
 FROM "public".distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8);
 
 -- blocked

@@ -8,6 +8,8 @@
 
 use std::time::Duration;
 
+use crc::{CRC_32_ISO_HDLC, Crc};
+
 use super::privacy;
 use crate::builtin::Result;
 use crate::builtin::postgres::connecting::limits::Limits;
@@ -21,7 +23,17 @@ pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
 
 /// The version of `schema.sql`, which is stored as the comment on `distlock_locks`. Raise it with
 /// each change to a table or to a function's body.
-pub(crate) const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 3;
+
+/// The functions that differ in schemas 1 and 2, with the checksums of their normalized bodies.
+/// Those bodies still work, but they read all holders of a shared lock for each request.
+const OUTDATED: [(&str, u32); 5] = [
+    ("distlock_refusal", 0xf30c_0184),
+    ("distlock_acquire_or_queue", 0x4336_b853),
+    ("distlock_grant", 0x8fcb_af7a),
+    ("distlock_notify", 0xffd9_349d),
+    ("distlock_release", 0x2e3a_3db5),
+];
 
 /// Returns the error for a table that can't be repaired automatically.
 pub(crate) fn beyond_repair(problem: &str) -> StoreError {
@@ -41,6 +53,8 @@ pub(crate) enum Functions {
     Replace,
     /// `DROP` and `CREATE`, which is needed if the signature has changed.
     Recreate,
+    /// Like `Replace`, but leaves a function alone if it is merely [`OUTDATED`].
+    KeepOutdated,
 }
 
 /// A snapshot of distlock's objects in one schema.
@@ -119,6 +133,12 @@ impl<'a> Catalog<'a> {
         Ok(self.repairs_of_objects(Functions::Replace)?.is_empty())
     }
 
+    /// Returns whether the schema is intact, apart from functions that are outdated but still work.
+    pub(crate) fn is_usable(&self) -> bool {
+        self.repairs_of_objects(Functions::KeepOutdated)
+            .is_ok_and(|repairs| repairs.is_empty())
+    }
+
     fn version(&self) -> Option<u32> {
         self.details("table", "distlock_locks")
             .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok())
@@ -153,8 +173,13 @@ impl<'a> Catalog<'a> {
                     repairs.extend(self.relaxed(name, statement));
                 }
                 Some(body) if self.has_function(name, body) => {}
-                Some(_) if functions == Functions::Replace => repairs.push(create),
-                Some(_) => repairs.extend([format!("DROP FUNCTION public.{name}"), create]),
+                Some(_) => match functions {
+                    Functions::KeepOutdated if self.is_outdated(name) => {}
+                    Functions::Replace | Functions::KeepOutdated => repairs.push(create),
+                    Functions::Recreate => {
+                        repairs.extend([format!("DROP FUNCTION public.{name}"), create]);
+                    }
+                },
             }
         }
         Ok(repairs)
@@ -165,6 +190,16 @@ impl<'a> Catalog<'a> {
         let expected = normalize(&in_schema(body, self.schema));
         self.details("function", name)
             .any(|found| normalize(found) == expected)
+    }
+
+    /// Returns whether the function has the body that [`OUTDATED`] lists.
+    fn is_outdated(&self, name: &str) -> bool {
+        let prefix = normalize(&in_schema("public.distlock_", self.schema));
+        self.details("function", name).any(|found| {
+            let body = normalize(found).replace(&prefix, "public.distlock_");
+            let checksum = Crc::<u32>::new(&CRC_32_ISO_HDLC).checksum(body.as_bytes());
+            OUTDATED.contains(&(name, checksum))
+        })
     }
 
     /// Compares a table with its `CREATE TABLE` statement, and returns the statements that add any

@@ -136,6 +136,14 @@ async fn tables(connection: &Pooled, schema: &str, time: Duration) -> Finding {
             "tables",
             format!("all tables and functions are present in the `{schema}` schema"),
         ),
+        Ok(false) if catalog.is_usable() => Finding::warning(
+            "tables",
+            format!(
+                "the functions in the `{schema}` schema are outdated, so locks with many readers \
+                 or permit holders are slow"
+            ),
+            "run `migrate` as the owner of the tables",
+        ),
         Ok(false) => Finding::error(
             "tables",
             format!("some tables or functions in the `{schema}` schema are missing or changed"),

@@ -1,7 +1,7 @@
-//! The partial index that `doubts` and `jobs` use to find their keys among the saved results.
+//! The optional indexes.
 //!
-//! Everything works without this index, so it isn't part of `schema.sql`, and a failure to build it
-//! never fails a migration.
+//! Everything works without these indexes, so they aren't part of `schema.sql`, and a failure to
+//! build one never fails a migration.
 //!
 //! A plain `CREATE INDEX` blocks writes, so we use it only on small tables, and index larger ones
 //! `CONCURRENTLY`. A concurrent build waits for all older snapshots, such as that of a running
@@ -23,9 +23,43 @@ use crate::builtin::postgres::queries::rows::{MaybeRow, column};
 use crate::builtin::postgres::queries::{Query, TEXT, in_schema, quoted};
 use crate::store::{Finding, StoreError};
 
-const NAME: &str = "distlock_results_listed";
+/// A partial index on one of distlock's tables.
+struct Index {
+    name: &'static str,
+    table: &'static str,
+    /// The columns and the condition.
+    definition: &'static str,
+    /// What is slow without the index.
+    purpose: &'static str,
+    /// `doctor` reports the index as missing only if its table is larger than this.
+    needed_above_bytes: i64,
+    /// The name of the advisory lock that a process holds while it builds the index.
+    build_lock: &'static str,
+}
 
-/// The index covers the keys that contain this string. `result_keys.sql` repeats the condition.
+/// Finds the keys of marks and jobs among the saved results.
+const LISTED: Index = Index {
+    name: "distlock_results_listed",
+    table: "distlock_results",
+    definition: "(key) WHERE strpos(key, '%distlock.') > 0",
+    purpose: "listing in-doubt keys and jobs",
+    needed_above_bytes: SMALL_TABLE_BYTES,
+    build_lock: "distlock index",
+};
+
+/// Finds a key's waiters without reading its holders. Holders have no place, so they add no entries.
+const QUEUED: Index = Index {
+    name: "distlock_callers_queued",
+    table: "distlock_callers",
+    definition: "(key, least(mode, 0), place) WHERE place > 0",
+    purpose: "using a lock that has many readers or permit holders",
+    needed_above_bytes: 0,
+    build_lock: "distlock queue index",
+};
+
+const INDEXES: [&Index; 2] = [&QUEUED, &LISTED];
+
+/// [`LISTED`] covers the keys that contain this string. `result_keys.sql` repeats the condition.
 const INFIX: &str = "%distlock.";
 
 /// A table up to this size can be scanned or indexed within milliseconds.
@@ -44,71 +78,64 @@ const MAX_WAIT: Duration = Duration::from_secs(3);
 /// shorter because that migration runs on the watchdog and delays all calls.
 const MAX_WAIT_AT_START: Duration = Duration::from_millis(100);
 
-/// Returns whether the index is valid and covers all keys that end with `suffix`.
+/// Returns whether [`LISTED`] is valid and covers all keys that end with `suffix`.
 pub(crate) async fn covers(
     pools: &Arc<Pools>,
     schema: &str,
     suffix: &str,
     time: Duration,
 ) -> Result<bool> {
-    Ok(suffix.contains(INFIX) && State::read(pools, schema, time).await?.is_valid)
+    Ok(suffix.contains(INFIX) && LISTED.state(pools, schema, time).await?.is_valid)
 }
 
-/// Returns a warning for `doctor` if the table is large and has no valid index.
+/// Returns a warning for `doctor` about each index that is needed, but missing or invalid.
 pub(crate) async fn diagnose(
     pools: &Arc<Pools>,
     schema: &str,
     time: Duration,
-) -> Result<Option<Finding>> {
-    let state = State::read(pools, schema, time).await?;
-    Ok((state.is_large && !state.is_valid).then(|| {
-        Finding::warning(
-            "tables",
-            format!(
-                "the `{NAME}` index is missing or incomplete, so listing in-doubt keys and jobs \
-                 is slow"
-            ),
-            "run `migrate` as the owner of the tables, connecting directly rather than through a \
-             pooler",
-        )
-    }))
+) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    for index in INDEXES {
+        let state = index.state(pools, schema, time).await?;
+        if state.is_needed && !state.is_valid {
+            let Index { name, purpose, .. } = index;
+            findings.push(Finding::warning(
+                "tables",
+                format!("the `{name}` index is missing or incomplete, so {purpose} is slow"),
+                "run `migrate` as the owner of the tables, connecting directly rather than \
+                 through a pooler",
+            ));
+        }
+    }
+    Ok(findings)
 }
 
-/// Returns SQL that creates the index if the table is no larger than `max_bytes` and no open
-/// transaction has written to it. The SQL can be run inside a transaction.
-pub(crate) fn create_if_small(schema: &str, max_bytes: i64) -> String {
-    let [table, index] = names(schema);
-    let [table_text, index_text] = [&table, &index].map(|name| quoted(name, '\''));
-    let definition = definition(&table);
-
-    // Check the number of rows too, because a partitioned table always reports a size of 0.
-    format!(
-        "-- This optional index speeds up `doubts` and `jobs`. If the table has results already, run
--- `distlock migrate`, which builds the index without blocking writes.
-DO $$ BEGIN
-    IF to_regclass({index_text}) IS NULL
-        AND pg_relation_size({table_text}) <= {max_bytes}
-        AND NOT EXISTS (SELECT FROM {table} OFFSET {max_bytes} / 32) THEN
-        LOCK {table} IN SHARE ROW EXCLUSIVE MODE NOWAIT;
-        CREATE INDEX IF NOT EXISTS {definition};
-    END IF;
-EXCEPTION WHEN lock_not_available OR insufficient_privilege THEN NULL;
-END $$;"
-    )
+/// Returns SQL that creates each index whose table is empty. The SQL can be run inside a
+/// transaction.
+pub(crate) fn create_if_empty(schema: &str) -> String {
+    INDEXES
+        .map(|index| index.create_if_small(schema, 0))
+        .join("\n\n")
 }
 
-/// Builds the index if it is missing or invalid, provided that our user has permission.
+/// Builds the indexes that are missing or invalid, provided that our user has permission.
 pub(crate) async fn add(pools: &Arc<Pools>, schema: &str) {
-    let connection = match prepare(pools, schema).await {
+    for index in INDEXES {
+        add_one(index, pools, schema).await;
+    }
+}
+
+async fn add_one(index: &'static Index, pools: &Arc<Pools>, schema: &str) {
+    let connection = match prepare(index, pools, schema).await {
         Ok(Some(connection)) => connection,
         Ok(None) => return,
-        Err(error) => return report(&error),
+        Err(error) => return report(index, &error),
     };
 
     let schema = schema.to_owned();
     let built = task::spawn_with_output(&Handle::current(), async move {
-        if let Err(error) = build(&connection, &schema).await {
-            report(&error);
+        if let Err(error) = build(index, &connection, &schema).await {
+            report(index, &error);
         }
     });
 
@@ -120,21 +147,21 @@ pub(crate) async fn add(pools: &Arc<Pools>, schema: &str) {
         MAX_WAIT
     };
     if timeout(wait, built).await.is_err() {
-        info!(target: "distlock", index = NAME, "building a PostgreSQL index in the background");
+        info!(target: "distlock", index = index.name, "building a PostgreSQL index in the background");
     }
 }
 
 /// Creates the index immediately if the table is small. If this process needs to build the index
 /// concurrently instead, returns a connection for the build.
-async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>> {
-    let read = || State::read(pools, schema, TIMEOUT);
+async fn prepare(index: &Index, pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>> {
+    let read = || index.state(pools, schema, TIMEOUT);
     let state = read().await?;
     if state.is_valid || !state.may_build {
         return Ok(None);
     }
 
     let create = Query {
-        text: create_if_small(schema, SMALL_TABLE_BYTES).into(),
+        text: index.create_if_small(schema, SMALL_TABLE_BYTES).into(),
         ..Query::new("", schema, &[])
     };
     pools.query(Purpose::Other, &create, &[], TIMEOUT).await?;
@@ -154,10 +181,14 @@ async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>>
     // the session ends. Don't wait for it, because a waiting statement would hold a snapshot and
     // deadlock with the other process's build. After acquiring the lock, check the index again,
     // because the previous holder may have finished building it.
-    let lock = "SELECT pg_try_advisory_lock(hashtext('distlock index'), hashtext($1))";
-    let lock = Query::new(lock, schema, &[TEXT]);
+    let lock = "SELECT pg_try_advisory_lock(hashtext($1), hashtext($2))";
+    let lock = Query::new(lock, schema, &[TEXT, TEXT]);
     let locked = connection
-        .ask(&lock, &[&schema], Limits::within(TIMEOUT))
+        .ask(
+            &lock,
+            &[&index.build_lock, &schema],
+            Limits::within(TIMEOUT),
+        )
         .await?;
     if column::<bool>(&locked)? != [true] || read().await?.is_valid {
         return Ok(None);
@@ -169,8 +200,8 @@ async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>>
     Ok(Some(connection))
 }
 
-async fn build(connection: &Connection, schema: &str) -> Result<()> {
-    let [table, index] = names(schema);
+async fn build(index: &Index, connection: &Connection, schema: &str) -> Result<()> {
+    let [table, name] = index.names(schema);
     for sql in [
         "SET statement_timeout = 0; SET lock_timeout = 0; SET max_parallel_maintenance_workers = 0",
         // Turn off the client connection check, which would cancel the build when this process
@@ -178,46 +209,69 @@ async fn build(connection: &Connection, schema: &str) -> Result<()> {
         "SELECT set_config('client_connection_check_interval', '0', false) \
          WHERE current_setting('client_connection_check_interval', true) IS NOT NULL",
         // Drop any invalid index that an interrupted build left behind.
-        &format!("DROP INDEX CONCURRENTLY IF EXISTS {index}"),
-        &format!("CREATE INDEX CONCURRENTLY {}", definition(&table)),
+        &format!("DROP INDEX CONCURRENTLY IF EXISTS {name}"),
+        &format!("CREATE INDEX CONCURRENTLY {}", index.on(&table)),
     ] {
         connection.run(sql, BUILD_TIMEOUT).await?;
     }
     Ok(())
 }
 
-fn report(error: &StoreError) {
+fn report(index: &Index, error: &StoreError) {
     warn!(
-        target: "distlock", %error, index = NAME,
-        "failed to build an index; the `doubts` and `jobs` methods will scan all saved results \
-         until you run `migrate` again"
+        target: "distlock", %error, index = index.name,
+        "failed to build an index; {} will be slow until you run `migrate` again", index.purpose
     );
-}
-
-/// Returns the quoted names of the table and the index.
-fn names(schema: &str) -> [String; 2] {
-    ["distlock_results", NAME].map(|name| in_schema(&format!("public.{name}"), schema))
-}
-
-fn definition(table: &str) -> String {
-    format!("{NAME} ON {table} (key) WHERE strpos(key, '{INFIX}') > 0")
 }
 
 /// The row of `index_state.sql`.
 struct State {
     is_valid: bool,
     may_build: bool,
-    is_large: bool,
+    is_needed: bool,
 }
 
-impl State {
-    async fn read(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<State> {
+impl Index {
+    /// Returns SQL that creates the index if the table is no larger than `max_bytes` and no open
+    /// transaction has written to it.
+    fn create_if_small(&self, schema: &str, max_bytes: i64) -> String {
+        let [table, index] = self.names(schema);
+        let [table_text, index_text] = [&table, &index].map(|name| quoted(name, '\''));
+        let (definition, purpose) = (self.on(&table), self.purpose);
+
+        // Check the number of rows too, because a partitioned table always reports a size of 0.
+        format!(
+            "-- This optional index speeds up {purpose}.
+-- If the table has rows already, run `distlock migrate`, which builds the index without blocking writes.
+DO $$ BEGIN
+    IF to_regclass({index_text}) IS NULL
+        AND pg_relation_size({table_text}) <= {max_bytes}
+        AND NOT EXISTS (SELECT FROM {table} OFFSET {max_bytes} / 32) THEN
+        LOCK {table} IN SHARE ROW EXCLUSIVE MODE NOWAIT;
+        CREATE INDEX IF NOT EXISTS {definition};
+    END IF;
+EXCEPTION WHEN lock_not_available OR insufficient_privilege THEN NULL;
+END $$;"
+        )
+    }
+
+    /// Returns the quoted names of the table and the index.
+    fn names(&self, schema: &str) -> [String; 2] {
+        [self.table, self.name].map(|name| in_schema(&format!("public.{name}"), schema))
+    }
+
+    /// Returns the part of `CREATE INDEX` that begins with the index's name.
+    fn on(&self, table: &str) -> String {
+        format!("{} ON {table} {}", self.name, self.definition)
+    }
+
+    async fn state(&self, pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<State> {
         let query = Query::new(
             include_str!("../sql/index_state.sql"),
             schema,
             &[TEXT, TEXT],
         );
-        let [table, index] = names(schema);
+        let [table, index] = self.names(schema);
         let rows = match pools
             .query(Purpose::Other, &query, &[&table, &index], time)
             .await
@@ -232,7 +286,7 @@ impl State {
         Ok(State {
             is_valid: row.get("is_valid")? == Some(true),
             may_build: row.get("may_build")? == Some(true),
-            is_large: row.get("bytes")? > Some(SMALL_TABLE_BYTES),
+            is_needed: row.get("bytes")? > Some(self.needed_above_bytes),
         })
     }
 }

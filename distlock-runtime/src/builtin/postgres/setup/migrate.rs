@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio_postgres::error::SqlState;
+use tracing::warn;
 
 use super::catalog::{Catalog, Functions, SCHEMA, VERSION, beyond_repair};
 use super::{index, privacy};
@@ -37,9 +38,10 @@ const LOCK: &str =
 /// Both revoke the privileges of the roles `anon`, `authenticated` and `web_anon` on the tables, and
 /// those of `PUBLIC` on new tables.
 ///
-/// If the results table already contains rows, the returned SQL skips the optional index that
-/// speeds up `doubts` and `jobs`, because building an index inside a transaction would block
-/// writes. Call `LockManager::migrate` to add the index in that case.
+/// Two optional indexes speed up `doubts` and `jobs`, and locks with many readers or permit holders.
+/// The returned SQL skips an index if its table already contains rows, because building an index
+/// inside a transaction would block writes. Call `LockManager::migrate` to add the index in that
+/// case.
 #[must_use]
 pub fn migration(schema: &str) -> String {
     let name = quoted(schema, '"');
@@ -59,14 +61,14 @@ END $$;\n\n"
     };
 
     let tables = in_schema(SCHEMA, schema);
-    let index = index::create_if_small(schema, 0);
+    let index = index::create_if_empty(schema);
     let revoke = privacy::revoke(schema);
     let version = format!("COMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}'");
     format!("{create}{tables}\n{index}\n\n{revoke};\n\n{version};\n")
 }
 
 /// Creates the missing objects, and replaces functions that differ. Needs no privileges if the
-/// schema is up to date.
+/// schema is up to date, or if its outdated functions still work.
 pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
     // Read the catalog with a short timeout first, so that a dead connection doesn't hold up the
     // calls that are waiting for this migration. If the read is merely slow, the attempt below
@@ -88,7 +90,29 @@ pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
         Err(error) if error.is_interrupted() => attempt(pools, schema, Functions::Replace).await,
         migrated => migrated,
     };
-    migrated.map_err(explain)
+
+    match migrated {
+        Err(error)
+            if has_code(&error, &SqlState::INSUFFICIENT_PRIVILEGE)
+                && is_outdated(pools, schema).await? =>
+        {
+            let text = "distlock's SQL functions are outdated, so locks with many readers or \
+                permit holders are slow; run `migrate` as the owner of the tables";
+            warn!(target: "distlock", schema, "{text}");
+            Ok(())
+        }
+        migrated => migrated.map_err(explain),
+    }
+}
+
+/// Returns whether the schema has outdated functions that still work, and no other fault.
+async fn is_outdated(pools: &Pools, schema: &str) -> Result<bool> {
+    let connection = pools.get(Purpose::Other).await?;
+    let catalog = Catalog::read(&connection, schema, TIMEOUT).await;
+    Ok(
+        catalog
+            .is_ok_and(|catalog| catalog.is_usable() && matches!(catalog.is_intact(), Ok(false))),
+    )
 }
 
 /// Applies all repairs in one transaction.
@@ -115,7 +139,7 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
         format!("CREATE SCHEMA {};", quoted(schema, '"'))
     };
     let repairs = in_schema(&catalog.repairs(functions)?.join(";\n"), schema);
-    let index = index::create_if_small(schema, 0);
+    let index = index::create_if_empty(schema);
 
     connection
         .run(&format!("{create} {repairs};\n{index} COMMIT"), TIMEOUT)
@@ -161,7 +185,7 @@ mod tests {
         let checksum = Crc::<u32>::new(&CRC_32_ISO_HDLC).checksum(SCHEMA.as_bytes());
         assert_eq!(
             (VERSION, checksum),
-            (2, 0x5092_b4d6),
+            (3, 0x1694_326d),
             "raise `VERSION` once it was released, and write both numbers here"
         );
     }

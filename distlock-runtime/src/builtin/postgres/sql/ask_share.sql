@@ -4,13 +4,16 @@
 -- The statement grants the lock directly if there is room for another holder, and all of the key's
 -- callers are holders in the same mode. This is cheaper than calling the function, which handles
 -- all other cases. `batch_ask.sql` explains why the check can't miss a concurrent holder.
+--
+-- A key that has a tally (see `schema.sql`), or needs one, is left to the function too. Updating
+-- the tally here would make the statement slower for every other key.
 WITH claimed AS (
     INSERT INTO public.distlock_locks AS l (key, has_callers, fence)
         VALUES ($1[1], true, public.distlock_fence(0))
         ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = public.distlock_fence(l.fence)
-        WHERE l.token = ''
+        WHERE l.token = '' AND split_part(l.owner, ' ', 4) <> l.fence::text
             AND l.ctid = (SELECT seen.ctid FROM public.distlock_locks seen WHERE seen.key = l.key)
-            AND (SELECT ($4 = -1 OR count(*) < $4)
+            AND (SELECT count(*) < CASE WHEN $4 BETWEEN 1 AND 32 THEN $4 ELSE 32 END
                     AND bool_or(c.state <> 'holds' OR c.mode <> $4 OR c.token = $2[1]) IS NOT TRUE
                 FROM public.distlock_callers c WHERE c.key = l.key)
         RETURNING key
