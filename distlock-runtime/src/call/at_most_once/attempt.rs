@@ -169,12 +169,16 @@ impl MarkedAttempt {
              mark again",
         );
 
+        // The mark may simply have expired during a slow `recover`. If it expired each time before a
+        // lookup was conclusive, the call would never end, so its lifetime grows with the call's age.
+        let min_keep = self.mark.keep.max(self.lease.hold_age().saturating_mul(3));
+
         // The restored mark might expire later than its own `keep` field says. Callers compute a
         // mark's age as `keep` minus its remaining time, so they would underestimate the age. This
         // is safe, because they would only wait longer.
         let write = Write {
             text: earlier.text.clone(),
-            keep: earlier.keep.max(self.mark.keep).min(Options::MAX_KEEP),
+            keep: earlier.keep.max(min_keep).min(Options::MAX_KEEP),
         };
         let newer = match self.slot.swap(None, &write, Purpose::Start).await? {
             Swap::Done => None,

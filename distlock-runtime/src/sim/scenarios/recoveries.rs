@@ -189,3 +189,22 @@ fn a_store_that_rounds_times_to_seconds_does_not_cause_a_burst_of_lookups() {
         provider.assert_searches(2..=12);
     });
 }
+
+#[test]
+fn a_retry_ends_even_if_the_mark_expires_during_its_lookups() {
+    for search_time in [15 * SECOND, 25 * SECOND] {
+        scenario(async |locks, _| {
+            let request = || {
+                let search = move || async move { work(search_time).await.map(|()| None::<()>) };
+                let request = locks.lock("k").idempotent(20 * SECOND).name("work");
+                request.at_most_once().recover(SECOND, search)
+            };
+            let charge = async { Err(LockError::NotInstalled) };
+            Box::pin(request().run(charge)).await.unwrap_err();
+
+            let retry = Box::pin(request().run(work(ms(0))));
+            let retry = tokio::time::timeout(5 * search_time, retry).await;
+            retry.expect("the lookups never end").unwrap();
+        });
+    }
+}
