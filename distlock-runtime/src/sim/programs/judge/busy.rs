@@ -39,12 +39,14 @@ impl Judge {
         }
 
         let is_abandoned = |(other, _)| self.abandoned_until(other) >= Some(since);
+        let is_left = |(other, need)| self.is_left_revoked(other, need);
         let excuses = [
             (
                 Excuse::Reserved,
                 refusals.iter().any(|it| self.is_reserved(it)),
             ),
             (Excuse::Abandoned, self.users_of_key(key).any(is_abandoned)),
+            (Excuse::RevokedHolder, self.users_of_key(key).any(is_left)),
         ];
         let is_recent_own = |(other, _): (&UserRecord, _)| {
             other.process == user.process && other.precedes(user) && other.end() + GRACE >= since

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::Judge;
 use super::users::{GRACE, Kind, Need, UserRecord};
+use super::{Judge, at_most};
 use crate::LostReason;
 use crate::sim::programs::Call;
 use crate::sim::search::manual::{Excuse, Promise};
@@ -80,9 +80,23 @@ impl Judge {
         }
 
         let is_abandoned = |(user, _)| self.abandoned_until(user) >= Some(age());
-        let excuses = [(Excuse::Abandoned, self.users_of_key(key).any(is_abandoned))];
+        let is_left = |(user, need)| self.is_left_revoked(user, need);
+        let excuses = [
+            (Excuse::Abandoned, self.users_of_key(key).any(is_abandoned)),
+            (Excuse::RevokedHolder, self.users_of_key(key).any(is_left)),
+        ];
         let how = format_args!("`{key}` is still locked, although nothing needs it");
         self.broke_unless(Promise::Released, &excuses, how);
+    }
+
+    /// Returns whether a shutdown has left a revoked lock to expire. Releasing it would cut its
+    /// `min_hold` short, and the store rejects the renewal that would shorten its lease.
+    pub(super) fn is_left_revoked(&self, user: &UserRecord, need: &Need) -> bool {
+        let level = (user.call).map(|it| &self.call(it).function.levels[need.level]);
+        level.is_some_and(|it| it.min_hold().is_some() && age() <= user.end() + at_most(it.ttl()))
+            && user.started.is_some()
+            && self.is_closing(user.process)
+            && self.was_revoked(&need.key, user.began)
     }
 
     pub(in crate::sim::programs) fn timed_out(&mut self) {
