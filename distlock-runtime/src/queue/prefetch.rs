@@ -220,16 +220,16 @@ impl Upcoming {
         count: usize,
         begin: &dyn Fn(&Request) -> Option<InFlight>,
     ) -> Vec<InFlight> {
-        let mut begun = Vec::new();
+        let mut started = Vec::new();
         for call in self.0.lock().values_mut().take(count) {
             if call.prefetch.is_none()
                 && let Some(in_flight) = begin(&call.others)
             {
                 call.prefetch = Some(in_flight.0.clone());
-                begun.push(in_flight);
+                started.push(in_flight);
             }
         }
-        begun
+        started
     }
 
     /// Cancels all prefetches, because their calls have to wait for another process first.

@@ -43,6 +43,7 @@ const SLOW_SIMULATIONS: &[&str] = &[
     "sim::jobs::turns::",
     "sim::programs::search::every_flaw_of_the_store_is_detected",
     "sim::programs::search::every_function_starts_in_some_program",
+    "sim::programs::search::no_crowd_on_a_hot_key_breaks_a_promise",
     "sim::programs::search::no_program_breaks_a_promise",
     "sim::scenarios::leases::renewals_stop_even_if_the_watchdogs_release_queue_is_full",
     "sim::scenarios::marks::no_lock_is_lost_during_a_burst_of_calls",

@@ -132,6 +132,7 @@ sentences! {
         ShutDown: "docs/recipes/graceful-shutdown.md", "distlock then cancels them and releases their \
             locks.";
         RevokedHolder: GUARANTEES, "only tells its holder to stop.";
+        RevokedInMinHold: LIMITS, "or shuts down after the lock was revoked, the lock can last a whole `ttl`";
         HeldTooLong: ATTRIBUTE, "stops the function after this time.";
         NotRenewed: ATTRIBUTE, "must finish within `ttl`, because the lock isn't renewed";
         Moved: GUARANTEES, "**You move a nested call out of its calling function** after polling it";

@@ -46,7 +46,10 @@ impl Judge {
                 refusals.iter().any(|it| self.is_reserved(it)),
             ),
             (Excuse::Abandoned, self.users_of_key(key).any(is_abandoned)),
-            (Excuse::RevokedHolder, self.users_of_key(key).any(is_left)),
+            (
+                Excuse::RevokedInMinHold,
+                self.users_of_key(key).any(is_left),
+            ),
         ];
         let is_recent_own = |(other, _): (&UserRecord, _)| {
             other.process == user.process && other.precedes(user) && other.end() + GRACE >= since

@@ -83,7 +83,10 @@ impl Judge {
         let is_left = |(user, need)| self.is_left_revoked(user, need);
         let excuses = [
             (Excuse::Abandoned, self.users_of_key(key).any(is_abandoned)),
-            (Excuse::RevokedHolder, self.users_of_key(key).any(is_left)),
+            (
+                Excuse::RevokedInMinHold,
+                self.users_of_key(key).any(is_left),
+            ),
         ];
         let how = format_args!("`{key}` is still locked, although nothing needs it");
         self.broke_unless(Promise::Released, &excuses, how);
