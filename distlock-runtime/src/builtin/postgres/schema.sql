@@ -168,8 +168,9 @@ BEGIN
             ORDER BY c.token LIMIT 1;
         IF FOUND THEN RETURN; END IF;
     END IF;
-    IF is_alike THEN
-        -- Expired holders can stay until they are in somebody's way, and expired waiters until they reach the front.
+    IF is_alike AND coalesce(own_state, 'waits') = 'waits' THEN
+        -- Expired holders can stay until they are in somebody's way, and expired waiters until they reach the front. The caller's own
+        -- expired lease or tombstone can't stay, because joining the queue would extend it.
         DELETE FROM public.distlock_callers c WHERE c.ctid = ANY (ARRAY(
             SELECT e.ctid FROM public.distlock_callers e
                 WHERE e.key = lock_key AND e.place > 0 AND e.expires <= clock_timestamp() AND EXISTS (

@@ -306,6 +306,35 @@ async fn readers_do_not_pass_a_waiting_writer(
     assert_eq!(arrival.count(&tokens(4), read).await, 4);
 }
 
+/// A request can arrive late or twice, so its token may belong to a lease that has ended.
+#[rstest]
+#[tokio::test]
+async fn joining_the_queue_does_not_revive_a_lease(#[values(false, true)] is_revoked: bool) {
+    let database = Database::create().await;
+    let store = locks(&database.url()).await.store();
+    let holders = fill(&*store).await;
+    let wait = |token: &str| {
+        format!(
+            "SELECT distlock_acquire_or_queue('{{k}}', '{{{token}}}', '', {PERMITS}, 600000, '{{}}', true, 600000)"
+        )
+    };
+    database.run(&wait("first")).await;
+
+    let ended = &holders[0];
+    if is_revoked {
+        let revoked = store.revoke_token(lock(ended, Permits(PERMITS))).await;
+        assert_eq!(revoked.unwrap().len(), 1);
+    } else {
+        let expire = format!("UPDATE distlock_callers SET expires = now() WHERE token = '{ended}'");
+        database.run(&expire).await;
+    }
+    database.run(&wait(ended)).await;
+
+    let state = format!("SELECT state FROM distlock_callers WHERE token = '{ended}'");
+    let rows = database.query(&state).await;
+    assert_eq!(rows[0][0].as_deref(), Some("waits"));
+}
+
 /// A waiter that is woken in vain counts all holders. It must still be woken if a lease is about to
 /// expire, because the waiter has to learn when to ask again.
 #[rstest]

@@ -185,7 +185,7 @@ mod tests {
         let checksum = Crc::<u32>::new(&CRC_32_ISO_HDLC).checksum(SCHEMA.as_bytes());
         assert_eq!(
             (VERSION, checksum),
-            (3, 0x1694_326d),
+            (3, 0x70d3_d733),
             "raise `VERSION` once it was released, and write both numbers here"
         );
     }
