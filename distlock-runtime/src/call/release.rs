@@ -53,6 +53,14 @@ pub(super) fn report(
         return Ok(());
     }
 
+    // After a failover, a hot key that this call has handed over is probably gone too.
+    let all = lease.acquisition();
+    for token in (0..all.request.keys.len()).map(|index| all.token_at(index)) {
+        if !locks.has_token(token) {
+            engine.watchdog.verify(token);
+        }
+    }
+
     let lost_key = locks.request.keys.at(lost_key);
     lease.was_lost(LostReason::Gone, lease.request().keys.index_of(lost_key));
     Err(NotReleased::Lost(LostReason::Gone))

@@ -128,6 +128,14 @@ impl RenewalState {
         }
     }
 
+    /// Returns a copy of this state whose next renewal is due at `now`, unless one is in flight.
+    pub(super) fn due_at(mut self, now: Time) -> RenewalState {
+        if !self.is_sent {
+            self.renewal = self.renewal.map(|due| due.min(now));
+        }
+        self
+    }
+
     /// Returns the state for a lease that covers the locks of both `self` and `other`.
     pub(crate) fn earliest(self, other: RenewalState) -> RenewalState {
         RenewalState {

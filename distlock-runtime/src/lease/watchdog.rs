@@ -189,6 +189,24 @@ impl Watchdog {
         });
     }
 
+    /// Asks the store right away whether the lock with `token` still exists, after a sign that the store
+    /// has lost data. If that lock is being handed over, it is released instead.
+    pub(crate) fn verify(&self, token: &str) {
+        let now = Time::now();
+        let parked = self.shared.add(|schedule| {
+            if let Some(lease) = schedule.with_token(token)
+                && let Some(progress) = schedule.unwatch(&lease)
+            {
+                schedule.watch(lease, progress.due_at(now));
+            }
+            (now, schedule.take_parked(token))
+        });
+
+        if let Some(parked) = parked {
+            self.shared.release(parked, now);
+        }
+    }
+
     /// Stops renewing a lease, and moves its deadline to that of a lease of `ttl` that starts now.
     /// `ttl` must be shorter than the rest of the lease.
     pub(crate) fn expire_after(&self, lease: &Lease, ttl: Duration) {

@@ -264,6 +264,27 @@ fn the_release_after_a_hand_over_reports_the_loss_of_the_other_key() {
     });
 }
 
+/// Otherwise, every call in the chain would do its work without a lock, and then fail.
+#[test]
+fn a_release_that_finds_the_other_key_lost_stops_a_chain_whose_hot_key_is_lost_too() {
+    scenario(async |locks, store| {
+        store.delay(ms(1));
+        let first = with_hot(&locks, "a").run(async {
+            sleep(ms(5)).await;
+            assert!(["a", "m", "x", "y"].iter().all(|key| store.lose(key)));
+            Ok::<_, LockError>(())
+        });
+        let second = loss(with_hot(&locks, "x").run(work(ms(50))));
+        let third = with_hot(&locks, "y").run(work(ms(50)));
+
+        let all = async { tokio::join!(first, second, third) };
+        let (first, (_, stopped), third) = behind_a_local_holder(&locks, all).await;
+        assert!(matches!(first, Err(LockError::Lost { .. })));
+        assert!(stopped < ms(25), "{stopped:?}");
+        third.unwrap();
+    });
+}
+
 #[test]
 fn however_a_call_ends_it_releases_only_its_other_key() {
     #[derive(Clone, Copy)]
