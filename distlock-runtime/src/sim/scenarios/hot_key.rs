@@ -20,13 +20,18 @@ fn with_hot(locks: &LockManager, other: &str) -> LockRequest {
 }
 
 /// Runs `calls` while the hot key has a local queue. They receive the key at 10 ms.
-async fn behind_a_local_holder<T>(locks: &LockManager, calls: impl Future<Output = T>) -> T {
-    let guard = locks.lock("m").wait(WAIT).acquire().await.unwrap();
-    let release = async {
-        sleep(ms(10).saturating_sub(age())).await;
-        guard.release().await.unwrap();
-    };
-    tokio::join!(calls, release).0
+fn behind_a_local_holder<T>(
+    locks: &LockManager,
+    calls: impl Future<Output = T>,
+) -> impl Future<Output = T> {
+    Box::pin(async {
+        let guard = locks.lock("m").wait(WAIT).acquire().await.unwrap();
+        let release = async {
+            sleep(ms(10).saturating_sub(age())).await;
+            guard.release().await.unwrap();
+        };
+        tokio::join!(calls, release).0
+    })
 }
 
 async fn is_free(locks: &LockManager, key: &str) -> bool {
@@ -191,7 +196,7 @@ fn calls_with_the_same_keys_keep_their_order_and_the_hot_key() {
             let (locks, recorder) = Recorder::start(&store, true).await;
             store.delay(ms(1));
 
-            let call = async |_| {
+            let call = async |()| {
                 let body = async { work(ms(5)).await.map(|()| age()) };
                 with_hot(&locks, key).run(body).await.unwrap()
             };
@@ -208,7 +213,10 @@ fn a_call_whose_other_key_is_busy_keeps_the_hot_key_only_if_that_sorts_first() {
     for (busy, next_ends) in [("a", 15), ("x", 110)] {
         scenario(async |other, store| {
             let locks = manager(&store).await;
-            let holder = async { Ok(hold_until(&other, busy, 100).await.await) };
+            let holder = async {
+                hold_until(&other, busy, 100).await.await;
+                Ok(())
+            };
 
             let first = with_hot(&locks, busy).run(work(ms(5)));
             let next = with_hot(&locks, "y").run(async { work(ms(5)).await.map(|()| age()) });
