@@ -204,7 +204,7 @@ async fn look_up(id: u64) -> Result<u64, LockError> {
 }
 
 /// There are more permits than tasks, so no call has to wait for one.
-#[distributed_lock(key = "provider", permits = 1000, ttl = "3s", wait = "10s")]
+#[distributed_lock(key = "provider", global, permits = 1000, ttl = "3s", wait = "10s")]
 async fn call_provider(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
