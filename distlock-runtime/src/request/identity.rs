@@ -107,6 +107,7 @@ impl fmt::Debug for Fingerprint {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResultType {
     pub(crate) name: fn() -> &'static str,
-    /// Parses JSON as a replay does, and returns the exact encoding of the parsed value.
-    pub(crate) read_back: fn(&str) -> Result<Vec<u8>, String>,
+    /// Parses JSON as a replay does, and returns the exact encoding of the parsed value. If the flag is
+    /// set, the encoding doesn't depend on the order of any list.
+    pub(crate) read_back: fn(&str, bool) -> Result<Vec<u8>, String>,
 }

@@ -40,11 +40,19 @@ pub(super) enum Form {
     /// Like `Fingerprint`, but also strips trailing zeros from decimals that serialize as strings.
     /// Saved records depend on this form too.
     Parameter,
-    /// A form that also preserves nulls, every `Some`, and type names. All sequences are sorted,
-    /// because any of them could come from a hash table.
+    /// A form that also preserves nulls, every `Some`, and type names. It is never stored, so it
+    /// writes strings and floats in the quickest way.
     Exact,
+    /// Like `Exact`, but sorts all sequences, because any of them could come from a hash table.
+    Unordered,
     /// Like `Fingerprint`, but fails for NaN and infinity.
     Finite,
+}
+
+impl Form {
+    fn is_exact(self) -> bool {
+        matches!(self, Form::Exact | Form::Unordered)
+    }
 }
 
 pub(super) fn encode<T: Serialize + ?Sized>(value: &T, form: Form) -> Result<Vec<u8>> {
@@ -85,7 +93,7 @@ impl Encoder {
 
     /// Writes type information that JSON would omit. Only the exact form includes these tags.
     fn tag(&mut self, name: &str) -> &mut Encoder {
-        if self.form == Form::Exact {
+        if self.form.is_exact() {
             self.push(name).push(" ")
         } else {
             self
@@ -94,6 +102,17 @@ impl Encoder {
 
     fn scalar(&mut self, value: impl Serialize) -> Result<()> {
         serde_json::to_writer(&mut self.out, &value)
+    }
+
+    fn string(&mut self, text: &str) -> Result<()> {
+        if !self.form.is_exact() {
+            return self.scalar(text);
+        }
+
+        // The length shows where the string ends, so it needs no escaping.
+        self.push("\"").scalar(text.len())?;
+        self.push(" ").push(text);
+        Ok(())
     }
 
     /// Writes a float using `Display`, which prints 1.0 as 1 and never uses an exponent. We avoid
@@ -111,6 +130,9 @@ impl Encoder {
         } else {
             value
         };
+        if self.form.is_exact() && !value.into().is_nan() {
+            return self.scalar(without_negative_zero.into().to_bits());
+        }
         write!(self.out, "{without_negative_zero}").map_err(Error::io)
     }
 
@@ -223,7 +245,7 @@ impl Entries<'_> {
         let value = self.encoder.out.len();
         write_value(self.encoder)?;
 
-        if self.encoder.form != Form::Exact && self.encoder.out.get(value..) == Some(b"null") {
+        if !self.encoder.form.is_exact() && self.encoder.out.get(value..) == Some(b"null") {
             self.encoder.out.truncate(self.entry);
         } else {
             self.end_entry();

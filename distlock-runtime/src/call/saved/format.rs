@@ -261,7 +261,9 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
 
     let value = record.result().map_err(unreadable)?;
     record.warn_of_other_function(request);
-    if let Some(replayed) = json_of(&value) {
+    if record.may_have_members()
+        && let Some(replayed) = json_of(&value)
+    {
         record.warn_of_dropped_member(request, &replayed, |json| json_of(&parse::<T>(json).ok()?));
     }
     Ok(value)
@@ -277,7 +279,7 @@ pub(crate) fn why_unreadable(saved: &str, request: &Request) -> Option<String> {
 
     let read_back = request.identity.result_type?.read_back;
     let json = record.result::<Box<RawValue>>();
-    json.and_then(|json| read_back(json.get())).err()
+    json.and_then(|json| read_back(json.get(), false)).err()
 }
 
 fn json_of<T: Serialize>(value: &T) -> Option<String> {
@@ -435,6 +437,13 @@ impl SavedCall<'_> {
         {
             events::missing_name(name);
         }
+    }
+
+    /// Returns `false` if the saved result certainly contains no object.
+    fn may_have_members(&self) -> bool {
+        self.0
+            .get("result")
+            .is_some_and(|json| json.get().contains('{'))
     }
 
     /// Logs a warning if the replay ignored a field of the saved result. See [`dropped::member`].

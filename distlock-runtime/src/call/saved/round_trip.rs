@@ -29,23 +29,29 @@ impl ResultType {
     pub(super) fn of<T: Serialize + DeserializeOwned>() -> ResultType {
         ResultType {
             name: type_name::<T>,
-            read_back: |json| exact_form(&parse::<T>(json)?),
+            read_back: |json, sorts_lists| exact_form(&parse::<T>(json)?, sorts_lists),
         }
     }
 
     /// Checks that replaying `json` would produce `value`.
     pub(super) fn check<T: Serialize>(self, value: &T, json: &str) -> Result<(), String> {
-        let replayed = (self.read_back)(json).map_err(|why| unreadable(&why))?;
+        let replayed = (self.read_back)(json, false).map_err(|why| unreadable(&why))?;
 
         // Only compare values of the same type. A transaction may save a type other than the
         // function's return type, such as a `&str` for a `String`.
-        if (self.name)() != type_name::<T>() || replayed == exact_form(value)? {
+        if (self.name)() != type_name::<T>() || replayed == exact_form(value, false)? {
+            return Ok(());
+        }
+
+        // A list may only be in another order. Sorting is slow, so we don't begin with it.
+        let replayed = (self.read_back)(json, true)?;
+        if replayed == exact_form(value, true)? {
             return Ok(());
         }
 
         // If `Serialize` includes a nonce or the current time, its output changes on every call, so
         // a mismatch proves nothing.
-        let is_deterministic = (self.read_back)(json)? == replayed;
+        let is_deterministic = (self.read_back)(json, true)? == replayed;
         if is_deterministic {
             Err(CHANGES.to_owned())
         } else {
@@ -78,8 +84,13 @@ pub(super) fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
 
 /// Encodes a result so that it can be compared with another. Results don't have to implement
 /// `PartialEq`, so the encoding captures everything that `Serialize` exposes.
-fn exact_form<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
-    let form = catch_unwind(AssertUnwindSafe(|| encode(value, Form::Exact)))
+fn exact_form<T: Serialize>(value: &T, sorts_lists: bool) -> Result<Vec<u8>, String> {
+    let variant = if sorts_lists {
+        Form::Unordered
+    } else {
+        Form::Exact
+    };
+    let form = catch_unwind(AssertUnwindSafe(|| encode(value, variant)))
         .map_err(|_| "its `Serialize` panicked")?;
     let mut form = form.map_err(|error| error.to_string())?;
 

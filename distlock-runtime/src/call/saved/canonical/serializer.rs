@@ -38,7 +38,7 @@ impl<'a> Serializer for &'a mut Encoder {
     scalars!(float: serialize_f32 f32, serialize_f64 f64);
 
     fn serialize_str(self, value: &str) -> Result<()> {
-        self.scalar(value)
+        self.string(value)
     }
 
     fn serialize_none(self) -> Result<()> {
@@ -81,7 +81,7 @@ impl<'a> Serializer for &'a mut Encoder {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Entries<'a>> {
-        Ok(self.begin("[", "]", Order::sorted_if(self.form == Form::Exact)))
+        Ok(self.begin("[", "]", Order::sorted_if(self.form == Form::Unordered)))
     }
 
     /// Writes a sequence, sorting it if it is a set. serde has no set type, so the type name is the
@@ -89,7 +89,7 @@ impl<'a> Serializer for &'a mut Encoder {
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, values: I) -> Result<()> {
         let is_set = |path: &str| path.ends_with("::HashSet") || path.ends_with("::BTreeSet");
         let is_sorted =
-            self.form == Form::Exact || type_name::<I>().split('<').next().is_some_and(is_set);
+            self.form == Form::Unordered || type_name::<I>().split('<').next().is_some_and(is_set);
 
         let mut entries = self.begin("[", "]", Order::sorted_if(is_sorted));
         for value in values {
@@ -123,7 +123,7 @@ impl<'a> Serializer for &'a mut Encoder {
     }
 
     fn serialize_struct(self, name: &str, _: usize) -> Result<Entries<'a>> {
-        let is_sorted = self.form != Form::Exact;
+        let is_sorted = !self.form.is_exact();
         Ok(if name.starts_with(RAW) {
             self.begin("", "", Order::AsWritten)
         } else {
@@ -139,7 +139,7 @@ impl<'a> Serializer for &'a mut Encoder {
         _: usize,
     ) -> Result<Entries<'a>> {
         self.variant(name, index).push("{").scalar(variant)?;
-        Ok(self.begin(":{", "}}", Order::sorted_if(self.form != Form::Exact)))
+        Ok(self.begin(":{", "}}", Order::sorted_if(!self.form.is_exact())))
     }
 }
 
