@@ -14,8 +14,8 @@
 //! If a lock is lost before step 3, the call releases the others, pauses, and starts again from
 //! step 2.
 //!
-//! If other calls in this process are already waiting for one of the locks, `wait_hot.rs` replaces
-//! step 1.
+//! If other calls in this process are already waiting for one of the locks, `wait_hot.rs` normally
+//! replaces these steps.
 
 use std::iter::repeat;
 use std::mem::take;
@@ -28,7 +28,7 @@ use super::acquiring::Acquiring;
 use super::attempts::{FirstAttempt, MAX_PAUSE};
 use super::claim::{NoLock, Refused};
 use super::result_poll::poll_for_result;
-use super::wait_hot::Turn;
+use super::wait_hot::{HotKey, Turn};
 use crate::admission::Lane;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
@@ -55,26 +55,9 @@ impl Acquiring<'_> {
     pub(super) async fn wait_for_several(
         &mut self,
     ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
-        let Some(hot) = self.hot_key() else {
-            return Ok((boxed(self.wait_for_each_or_result()).await?, None));
-        };
-
-        let hot_key = Some(hot.key);
-        let lease = match boxed(self.wait_for_turn(hot)).await? {
-            Turn::Granted(lease, front) => return Ok((lease, front)),
-            Turn::MustWait { first, busy } => {
-                let held = Vec::from_iter(first.map(|first| *first));
-                boxed(self.wait_in_order(held, busy, hot_key)).await?
-            }
-            Turn::StartOver => boxed(self.wait_for_each(hot_key)).await?,
-        };
-        Ok((lease, None))
-    }
-
-    async fn wait_for_each_or_result(&mut self) -> Result<Lease, NoLock> {
         let engine = self.call.engine.clone();
         let request = self.request();
-        let waiting = boxed(self.wait_for_each(None));
+        let waiting = boxed(self.wait_for_each());
         if request.result_key().is_none() {
             return waiting.await;
         }
@@ -90,19 +73,64 @@ impl Acquiring<'_> {
         .0
     }
 
-    /// Acquires the locks, following the steps in the module documentation. The call has already had
-    /// its turn in the local queue of `hot_key`.
-    async fn wait_for_each(&mut self, hot_key: Option<&Key>) -> Result<Lease, NoLock> {
-        let busy = match self.try_first().await? {
-            FirstAttempt::Granted(lease) => return Ok(lease),
-            FirstAttempt::MustWait(Refused::Held(refusal)) => refusal.index,
-            FirstAttempt::MustWait(_) => 0,
+    /// Acquires the locks, following the steps in the module documentation.
+    async fn wait_for_each(&mut self) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
+        if let Some(hot) = self.hot_key() {
+            return boxed(self.wait_with_hot_key(hot)).await;
+        }
+
+        let busy = match self.try_all().await? {
+            Ok(lease) => return Ok((lease, None)),
+            Err(busy) => busy,
         };
-        boxed(self.wait_in_order(Vec::new(), busy, hot_key)).await
+
+        // In a burst, no call is waiting yet when the others begin. The first one to be refused opens
+        // the busy key's queue, even if it has to wait for earlier keys first, and the others join it.
+        if let Some(hot) = self.hot_key() {
+            return boxed(self.wait_with_hot_key(hot)).await;
+        }
+        let _queue = self.make_hot(self.request().keys.at(busy));
+
+        let lease = boxed(self.wait_in_order(Vec::new(), busy, None)).await?;
+        Ok((lease, None))
+    }
+
+    /// Waits for the call's turn at its hot key, and continues with step 1 or 2 if that isn't enough.
+    async fn wait_with_hot_key(
+        &mut self,
+        hot: HotKey<'_>,
+    ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
+        let key = hot.key;
+        let (held, busy) = match boxed(self.wait_for_turn(hot)).await? {
+            Turn::Granted(lease, front) => return Ok((lease, front)),
+            Turn::MustWait { first, busy } => (first.map(|first| *first), busy),
+            Turn::StartOver => match self.try_all().await? {
+                Ok(lease) => return Ok((lease, None)),
+                Err(busy) => (None, busy),
+            },
+        };
+
+        let lease = boxed(self.wait_in_order(Vec::from_iter(held), busy, Some(key))).await?;
+        Ok((lease, None))
+    }
+
+    /// Runs step 1. The inner error is the index of the lock that the store refused.
+    async fn try_all(&mut self) -> Result<Result<Lease, usize>, NoLock> {
+        let attempt = boxed(self.try_first()).await?;
+
+        // Stop counting this call against `max_waiters`, because the wait for each key is counted
+        // separately.
+        self.call.waiting = None;
+        Ok(match attempt {
+            FirstAttempt::Granted(lease) => Ok(lease),
+            FirstAttempt::MustWait(Refused::Held(refusal)) => Err(refusal.index),
+            FirstAttempt::MustWait(_) => Err(0),
+        })
     }
 
     /// Repeats steps 2 and 3 until they succeed. `held` are the first locks, which the call already
-    /// has, and `busy` is the index of the lock that the store refused.
+    /// has, and `busy` is the index of the lock that the store refused. The call has already had its turn
+    /// in the local queue of `hot_key`.
     async fn wait_in_order(
         &mut self,
         mut held: Vec<LockGuard>,
@@ -110,9 +138,6 @@ impl Acquiring<'_> {
         hot_key: Option<&Key>,
     ) -> Result<Lease, NoLock> {
         self.call.lane = Lane::Waiter;
-        // Stop counting this call against `max_waiters`, because the wait for each key is counted
-        // separately.
-        self.call.waiting = None;
 
         let mut pauses = self.request().settings.backoff.pauses();
         loop {

@@ -32,7 +32,7 @@ use crate::base::task;
 use crate::call::engine::ActiveCall;
 use crate::call::release::guard::LockGuard;
 use crate::lease::{Lease, RenewalState};
-use crate::queue::{Front, HandOvers, InFlight, Prefetched, Upcoming};
+use crate::queue::{Front, HandOvers, InFlight, LocalQueue, Prefetched, Upcoming};
 use crate::request::{Acquisition, Request};
 use crate::types::key::{Key, Keys};
 
@@ -73,20 +73,31 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(1);
 type Unwatched = (Acquisition, RenewalState);
 
 impl<'a> Acquiring<'a> {
-    /// Returns the call's hot key, unless the call needs the store to grant all its locks together.
+    /// Returns whether the call may combine locks that the store has granted separately.
     ///
-    /// A fencing token and a saved result come with such a grant, and so does a full `ttl` for a
-    /// call that isn't renewed. The remaining kinds of calls never hand their locks over promptly.
-    pub(super) fn hot_key(&self) -> Option<HotKey<'a>> {
-        let Request { keys, settings, .. } = &**self.request();
-        let is_plain = !settings.fencing_token
+    /// A fencing token and a saved result come with a grant for all locks, and so does a full `ttl` for
+    /// a call that isn't renewed. The remaining kinds of calls never hand their locks over promptly.
+    fn may_have_hot_key(&self) -> bool {
+        let settings = &self.request().settings;
+        !settings.fencing_token
             && settings.idempotent.is_none()
             && settings.watchdog
             && !settings.mode.is_shared()
             && settings.min_hold.is_none()
-            && settings.transaction.is_none();
-        let engine = &self.call.engine;
-        if !is_plain || engine.admission().outage(keys, self.call.lane).is_some() {
+            && settings.transaction.is_none()
+    }
+
+    /// Makes `key` hot for later calls, until the returned queue is dropped.
+    pub(super) fn make_hot(&self, key: &Key) -> Option<Arc<LocalQueue>> {
+        let queues = &self.call.engine.queues;
+        self.may_have_hot_key()
+            .then(|| queues.join(key).queue.clone())
+    }
+
+    /// Returns the call's hot key, if it has one.
+    pub(super) fn hot_key(&self) -> Option<HotKey<'a>> {
+        let (engine, keys) = (&self.call.engine, &self.request().keys);
+        if !self.may_have_hot_key() || engine.admission().outage(keys, self.call.lane).is_some() {
             return None;
         }
 

@@ -65,6 +65,25 @@ fn the_hot_key_is_idle_only_before_the_first_call() {
     });
 }
 
+#[test]
+fn only_the_first_call_of_a_burst_has_to_merge_its_locks() {
+    for others in [["a", "b", "c", "d"], ["w", "x", "y", "z"]] {
+        scenario(async |other, store| {
+            let (locks, recorder) = Recorder::start(&store, true).await;
+            let holder = hold_until(&other, "m", 10).await;
+            store.delay(ms(1));
+
+            let calls = try_join_all(others.map(|it| with_hot(&locks, it).run(work(ms(5)))));
+            tokio::join!(calls, holder).0.unwrap();
+
+            // Each call begins with one attempt for both of its keys.
+            let requests = recorder.requests();
+            let for_both = requests.split(", ").filter(|keys| keys.len() == 2);
+            assert_eq!(for_both.count(), others.len() + 1, "{requests}");
+        });
+    }
+}
+
 /// The request for `x` is in flight from 10 ms to 30 ms, and the key is parked afterwards.
 #[test]
 fn a_prefetched_key_refuses_no_call_in_this_process() {
