@@ -5,7 +5,7 @@ use crate::begin;
 use crate::replica::{pool, run};
 use crate::scenario::{Call, Scenario};
 
-sample!("transfer-between-two-accounts-2");
+sample!("transfer-between-two-accounts-3");
 
 scenarios! {
     recipe: sale(call!(buy(1)), call!(buy(2))), on redis and postgres, broken by [];

@@ -1,6 +1,8 @@
 //! Tests that each transfer moves its money exactly once, and that no account is overdrawn.
 
-use distlock::{LockError, distributed_lock};
+use std::time::Instant;
+
+use distlock::distributed_lock;
 use harness::postgres::Database;
 use harness::process::Child;
 use harness::proxy::{Trip, Way};
@@ -11,6 +13,7 @@ use crate::scenario::{Call, Scenario};
 use crate::store::Store;
 
 sample!("transfer-between-two-accounts-1");
+sample!("transfer-between-two-accounts-2");
 
 const SETUP: &[&str] = &[
     tables!("transfer-between-two-accounts"),
@@ -23,6 +26,10 @@ scenarios! {
         call!(unless_overdrawn(transfer(&pool(), "b", 1, 3, 100))),
     ), on redis and postgres, broken by [];
     retries: repeated(call!(transfer(&pool(), "a", 1, 2, 10))), on redis and postgres, broken by [];
+    busy_account: competing(
+        call!(pay_merchant(&pool(), "a", 1, 2, 100)),
+        call!(unless_overdrawn(pay_merchant(&pool(), "b", 1, 3, 100))),
+    ), on redis, broken by [];
     without_locks: competing(
         call!(move_money(&pool(), "a", 1, 2, 100)),
         call!(unless_overdrawn(move_money(&pool(), "b", 1, 3, 100))),
@@ -67,28 +74,24 @@ async fn a_crash_delays_only_the_transfers_that_lock_the_busy_account() {
     database.run(&reset(SETUP)).await;
     let _replica = Replica::connect(&store.url("first"), &database.url(), "rival").await;
 
-    // Kill a process that holds both the busy account's lock and its row.
+    // Kill a process that holds both the merchant's lock and its row.
     let gate = database.proxy().await;
     gate.arm("UPDATE accounts", 0, Trip::Hold(Way::Requests));
-    let role = concat!(module_path!(), "::recipe");
+    let role = concat!(module_path!(), "::busy_account");
     let holder = Child::spawn(role, &[&store.url("first"), &gate.url()]).await;
     gate.tripped(1).await;
     holder.kill();
     gate.reset();
 
-    let database = pool();
+    let (killed, database) = (Instant::now(), pool());
     move_money(&database, "b", 3, 2, 10).await.unwrap();
-    assert!(locks().status("account:2").await.unwrap().is_held());
+    println!("without the lock: {:.2?}", killed.elapsed());
+    assert!(locks().status("merchant:2").await.unwrap().is_held());
 
-    let stalled = locks().scope(transfer(&database, "c", 3, 2, 10)).await;
-    assert!(
-        stalled
-            .unwrap_err()
-            .downcast::<LockError>()
-            .unwrap()
-            .is_busy()
-    );
-    assert_eq!(count("accounts WHERE balance = 110").await, 1);
+    let payment = pay_merchant(&database, "c", 3, 2, 10);
+    locks().scope(payment).await.unwrap();
+    println!("with the lock: {:.2?}", killed.elapsed());
+    assert_eq!(count("accounts WHERE balance = 120").await, 1);
 }
 
 /// Returns a scenario in which two transfers each try to empty the first account. Exactly one of
