@@ -43,7 +43,7 @@
 //! queue.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -109,6 +109,8 @@ pub(crate) struct LocalQueue {
     /// `last_reply`, which a later refusal overwrites.
     held: Mutex<Option<WeakLease>>,
     last_reply: Mutex<LastReply>,
+    /// Whether a reader or a permit holder has joined.
+    is_shared: AtomicBool,
     /// The waiters that also have other keys. It is created when the first of them arrives.
     upcoming: OnceLock<Arc<Upcoming>>,
 }
@@ -217,12 +219,18 @@ impl LocalQueue {
             due: AtomicU64::new(u64::MAX),
             held: Mutex::default(),
             last_reply: Mutex::default(),
+            is_shared: AtomicBool::new(false),
             upcoming: OnceLock::new(),
         }
     }
 
     pub(crate) fn key(&self) -> &str {
         &self.id.1
+    }
+
+    /// Returns whether the queue has had a reader or a permit holder.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.is_shared.load(Ordering::Relaxed)
     }
 
     /// Returns the waiters that also have other keys.
@@ -402,6 +410,10 @@ impl LocalWaiter {
     /// Tries to move to the front without waiting. Returns the waiter as the error if it has to
     /// wait.
     pub(crate) fn front_at_once(self, mode: LockMode) -> Result<Front, LocalWaiter> {
+        if mode.is_shared() {
+            self.queue.is_shared.store(true, Ordering::Relaxed);
+        }
+
         match self
             .queue
             .front

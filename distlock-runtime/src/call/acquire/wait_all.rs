@@ -89,7 +89,7 @@ impl Acquiring<'_> {
         if let Some(hot) = self.hot_key() {
             return boxed(self.wait_with_hot_key(hot)).await;
         }
-        let _queue = self.make_hot(self.request().keys.at(busy));
+        let _queue = (busy > 0).then(|| self.make_hot(self.request().keys.at(busy)));
 
         let lease = boxed(self.wait_in_order(Vec::new(), busy, None)).await?;
         Ok((lease, None))

@@ -107,6 +107,11 @@ impl<'a> Acquiring<'a> {
             return None;
         };
 
+        // A writer that queued out of order would keep out readers that hold its earlier keys.
+        if queue.is_shared() {
+            return None;
+        }
+
         let others = keys.iter().filter(|other| *other != key);
         Some(HotKey {
             key,

@@ -279,7 +279,9 @@ fn the_loss_of_either_key_stops_the_function() {
 
 #[test]
 fn the_release_after_a_hand_over_reports_the_loss_of_the_other_key() {
-    scenario(async |locks, store| {
+    scenario(async |_, store| {
+        // Unlike the test store itself, the recorder doesn't announce a loss.
+        let (locks, _) = Recorder::start(&store, true).await;
         let first = with_hot(&locks, "x").run(async {
             assert!(store.lose("x"));
             work(ms(5)).await
@@ -294,7 +296,8 @@ fn the_release_after_a_hand_over_reports_the_loss_of_the_other_key() {
 /// Otherwise, every call in the chain would do its work without a lock, and then fail.
 #[test]
 fn a_release_that_finds_the_other_key_lost_stops_a_chain_whose_hot_key_is_lost_too() {
-    scenario(async |locks, store| {
+    scenario(async |_, store| {
+        let (locks, _) = Recorder::start(&store, true).await;
         store.delay(ms(1));
         let first = with_hot(&locks, "a").run(async {
             sleep(ms(5)).await;
@@ -471,6 +474,24 @@ fn a_call_whose_other_key_is_unreachable_does_not_keep_the_hot_key() {
             );
         });
     }
+}
+
+/// A writer that waited for `m` before `a` would keep out the readers that `a`'s holder starts.
+#[test]
+fn a_key_that_readers_are_acquiring_is_not_hot() {
+    scenario(async |locks, store| {
+        let _earlier = locks.lock("a").acquire().await.unwrap();
+        store.delay(ms(2));
+
+        let read = || locks.lock("m").mode(Mode::Read).wait(ms(500)).acquire();
+        let readers = async {
+            let _first = read().await.unwrap();
+            sleep(ms(100)).await;
+            drop(read().await.unwrap());
+        };
+        let ((), writer) = tokio::join!(readers, with_hot(&locks, "a").acquire());
+        assert!(matches!(writer, Err(LockError::Busy { key, .. }) if key == "a"));
+    });
 }
 
 #[test]

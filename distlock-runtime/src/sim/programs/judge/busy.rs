@@ -152,13 +152,15 @@ impl Judge {
         earlier.any(|it| self.has_had_one_writer(&it.key, since)) && !self.may_be_hot(waiter, need)
     }
 
-    /// Returns whether the key had a local queue when `waiter` began. The call then takes its turn in
-    /// that queue first, wherever the key sorts.
+    /// Returns whether the key had a local queue when `waiter` began or was first refused. The call
+    /// then takes its turn in that queue first, wherever the key sorts.
     fn may_be_hot(&self, waiter: &UserRecord, need: &Need) -> bool {
         self.users_of_key(&need.key).any(|(other, its)| {
             let is_local = (other.process, its.manager) == (waiter.process, need.manager);
-            let was_active = other.began <= waiter.began && other.end() + GRACE >= waiter.began;
-            is_local && its.patience.queues && was_active && !std::ptr::eq(other, waiter)
+            let was_active =
+                other.began <= waiter.began + GRACE && other.end() + GRACE >= waiter.began;
+            let hands_over = its.patience.queues && its.mode == LockMode::Exclusive;
+            is_local && hands_over && was_active && !std::ptr::eq(other, waiter)
         })
     }
 
