@@ -86,10 +86,13 @@ impl Acquiring<'_> {
 
         // In a burst, no call is waiting yet when the others begin. The first one to be refused opens
         // the busy key's queue, even if it has to wait for earlier keys first, and the others join it.
-        if let Some(hot) = self.hot_key() {
+        let busy_key = self.request().keys.at(busy);
+        if let Some(hot) = self.hot_key().filter(|hot| hot.key == busy_key) {
+            // The refused attempt's token may have been sent in a release.
+            self.claim.replace(Acquisition::new(self.request().clone()));
             return boxed(self.wait_with_hot_key(hot)).await;
         }
-        let _queue = (busy > 0).then(|| self.make_hot(self.request().keys.at(busy)));
+        let _queue = (busy > 0).then(|| self.make_hot(busy_key));
 
         let lease = boxed(self.wait_in_order(Vec::new(), busy, None)).await?;
         Ok((lease, None))
