@@ -4,8 +4,8 @@
 //! mutex and atomics from `crate::base::sync`, which in this crate exports loom's types. This avoids
 //! `--cfg loom`, which would rebuild every dependency.
 //!
-//! `base`, `builtin` and `lease` mirror the runtime's modules. In each of them, a `mod name;`
-//! declaration includes a real source file, and everything else is a stub.
+//! `base`, `builtin`, `lease` and `store` mirror the runtime's modules. In each of them, a
+//! `mod name;` declaration includes a real source file, and everything else is a stub.
 #![cfg(not(test))]
 #![allow(
     clippy::missing_panics_doc,
@@ -20,6 +20,7 @@ mod builtin;
 mod lease;
 mod redis_stub;
 pub mod socket;
+mod store;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -40,6 +40,12 @@ fn no_crowd_on_a_hot_key_breaks_a_promise() {
     HOT_KEY.check();
 }
 
+/// In this program, a frozen process receives a grant too late, and its call then turns to a hot key.
+#[test]
+fn a_call_that_turns_to_its_hot_key_does_not_reuse_a_released_token() {
+    assert_eq!(run_seed(95_621_100_538_881, None).violation, None);
+}
+
 /// A combination of options tests nothing if its calls are always rejected.
 #[test]
 fn every_function_starts_in_some_program() {
