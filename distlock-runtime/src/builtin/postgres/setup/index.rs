@@ -29,7 +29,7 @@ struct Index {
     table: &'static str,
     /// The columns and the condition.
     definition: &'static str,
-    /// What is slow without the index.
+    /// The operation that is slow without the index, for messages.
     purpose: &'static str,
     /// `doctor` reports the index as missing only if its table is larger than this.
     needed_above_bytes: i64,
