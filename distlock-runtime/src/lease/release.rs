@@ -91,6 +91,9 @@ pub(crate) async fn release(
 }
 
 /// Renews the locks of an acquisition with a shorter `ttl`, and ignores the replies.
+///
+/// If a shutdown interrupts `min_hold` meanwhile, its last renewal may reach the store first, and this
+/// request would undo it. That renewal is then sent again.
 pub(crate) async fn shorten(
     store: &dyn Store,
     acquisition: &Acquisition,
@@ -98,6 +101,11 @@ pub(crate) async fn shorten(
     timeout: Duration,
 ) {
     expire_after(ttl, store, &acquisition.locks(timeout), &|_, _| ()).await;
+
+    if acquisition.request.left_until.get().is_some() {
+        // After an error, the locks still expire after `ttl`.
+        let _ = release(store, acquisition, timeout).await;
+    }
 }
 
 /// Renews the locks one last time, so that they expire after `rest`. The replies are passed to

@@ -175,6 +175,28 @@ fn after_a_shutdown_a_permit_stays_held_until_the_end_of_min_hold() {
 }
 
 #[test]
+fn a_slow_request_to_shorten_a_lease_does_not_undo_the_last_renewal_of_a_shutdown() {
+    for release in [Release::Confirmed, Release::Background] {
+        scenario(async |locks, store| {
+            let body = async {
+                store.delay(ms(500));
+                Ok::<_, LockError>(())
+            };
+            let shutdown = async {
+                sleep(ms(100)).await;
+                store.delay(ms(0));
+                locks.shutdown(ms(1)).await;
+            };
+            let (result, ()) = tokio::join!(limited(&locks).release(release).run(body), shutdown);
+            result.unwrap();
+
+            sleep(ms(2_000).saturating_sub(age())).await;
+            assert_eq!(time_left(&store).await, Some(ms(3_000)), "{release:?}");
+        });
+    }
+}
+
+#[test]
 fn a_call_waits_for_its_lease_to_be_shortened_only_in_confirmed_release_mode() {
     for (release, end) in [(Release::Confirmed, 1_000), (Release::Background, 0)] {
         scenario(async |locks, store| {

@@ -50,8 +50,12 @@ impl LockGuard {
         self.lease = Lease::none();
         self.is_released = true;
 
-        let store = engine.store.clone();
-        let shortening = async move { shorten(&*store, &acquisition, ttl, timeout).await };
+        // Count the request as an active call, so that a shutdown doesn't disconnect before its end.
+        let call = engine.clone().enter_again();
+        let shortening = async move {
+            shorten(&*call.engine.store, &acquisition, ttl, timeout).await;
+            drop(call);
+        };
         match engine.watchdog.ensure_running() {
             Ok(runtime) if how == Release::Background => task::spawn_on(runtime, shortening),
             _ => shortening.await,
