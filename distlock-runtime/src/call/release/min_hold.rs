@@ -14,7 +14,12 @@ use crate::{LockError, LostReason};
 /// renewed may have spent that time waiting for a lower attribute's lock.
 pub(in crate::call) fn ensure_possible(lease: &Lease) -> Result<(), LockError> {
     let settings = lease.settings();
-    if !settings.watchdog && settings.min_hold > Some(lease.remaining()) {
+
+    // The options of a call from `recover` don't decide whether the permit of `recover` is renewed.
+    let is_borrowed = |key| lease.outer_of(key).is_some_and(Lease::is_lent_to_recover);
+    let mut own_keys = lease.request().keys.iter().filter(|key| !is_borrowed(key));
+    let ends_early = |key| settings.min_hold > Some(lease.root_of(key).remaining());
+    if !settings.watchdog && own_keys.any(ends_early) {
         lease.lose(LostReason::Expired, 0);
     }
     lease.ensure_held()

@@ -161,6 +161,37 @@ fn each_call_from_recover_counts_against_a_rate_limit() {
 
 /// A call that the stream has paused holds the lookup's permit while the loop's body needs one.
 #[test]
+fn a_call_from_recover_without_renewals_can_use_a_permit_with_a_shorter_ttl() {
+    #[distributed_lock(
+        key = "api", global, permits = 1, ttl = "1m", min_hold = "20s", watchdog = false,
+        crate = facade
+    )]
+    async fn search(provider: &Provider) -> Found {
+        provider.find(ms(0)).await
+    }
+
+    #[distributed_lock(
+        key = "order", global, idempotent = "1h", recover = search(provider), settle = "1s",
+        wait = "1m", on_drop = cancel, skip(provider, fails), crate = facade
+    )]
+    #[distributed_lock(key = "api", global, permits = 1, ttl = "3s", wait = "1m", crate = facade)]
+    async fn pay(provider: &Provider, fails: bool) -> Result<u32, LockError> {
+        let _ = provider;
+        outcome(fails)
+    }
+
+    scenario(async |locks, _| {
+        let provider = Provider::default();
+        let pay = |fails| Box::pin(locks.scope(pay(&provider, fails)));
+        pay(true).await.unwrap_err();
+
+        // The function needs the only permit, which each of the two lookups keeps for its `min_hold`.
+        assert_eq!(pay(false).await.unwrap(), 1);
+        assert!((ms(40_000)..ms(41_000)).contains(&age()), "{:?}", age());
+    });
+}
+
+#[test]
 fn the_calls_from_recover_use_other_free_permits_too() {
     #[distributed_lock(key = "api", global, permits = 10, crate = facade)]
     async fn page(provider: &Provider) -> Found {
