@@ -87,11 +87,12 @@ fn only_the_first_call_of_a_burst_has_to_merge_its_locks() {
 /// The request for `x` is in flight from 10 ms to 30 ms, and the key is parked afterwards.
 #[test]
 fn a_prefetched_key_refuses_no_call_in_this_process() {
-    let kinds: [fn(LockRequest) -> LockRequest; 5] = [
+    let kinds: [fn(LockRequest) -> LockRequest; 6] = [
         |it| it,
         |it| it.mode(Mode::Read),
         |it| it.release(Release::Background),
         |it| it.wait(Duration::ZERO),
+        |it| it.wait(ms(1)),
         |it| it.wait(WAIT),
     ];
     for (kind, at) in kinds.into_iter().flat_map(|it| [(it, 11), (it, 40)]) {
