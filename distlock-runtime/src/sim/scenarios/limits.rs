@@ -164,9 +164,10 @@ fn each_call_from_recover_counts_against_a_rate_limit() {
 fn a_call_from_recover_without_renewals_can_use_a_permit_with_a_shorter_ttl() {
     #[distributed_lock(
         key = "api", global, permits = 1, ttl = "1m", min_hold = "20s", watchdog = false,
-        crate = facade
+        lease = lease, crate = facade
     )]
     async fn search(provider: &Provider) -> Found {
+        lease.ensure_held()?;
         provider.find(ms(0)).await
     }
 
