@@ -36,7 +36,8 @@ pub(crate) trait Mark: fmt::Debug + Send + Sync {
     /// command timeout. Returns `None` if there is nothing to wait for.
     fn closing(&self) -> Option<Boxed<'_, ()>>;
 
-    /// Returns whether the mark belongs to `key`, and its attempt may still be working.
+    /// Returns whether the mark belongs to `key`, and its attempt may still be working or is running
+    /// `recover`.
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     fn is_running_on(&self, key: &Key) -> bool;
 

@@ -377,7 +377,8 @@ impl Mark for MarkedAttempt {
     }
 
     fn is_running_on(&self, key: &Key) -> bool {
-        key.as_str() == self.slot.key() && self.is_running()
+        let state = self.state();
+        key.as_str() == self.slot.key() && (state.is_running() || state.is_recovering())
     }
 
     fn deletion(&self, key: &Key) -> Option<MarkChange> {

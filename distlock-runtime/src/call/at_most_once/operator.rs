@@ -196,13 +196,7 @@ impl Engine {
         let key = request.keys.given_first();
         let result =
             to_json(result, request.max_result_bytes).map_err(|why| invalid("result", why))?;
-
-        // Holding the lock normally proves that no attempt is running, but the attempt's own work
-        // reenters that lock. Deleting the mark would then cancel the attempt.
-        if lease.has_running_attempt(key) {
-            let holder = format!("{}, whose attempt is still running", self.owner);
-            return Err(LockError::busy(key.as_str(), holder, lease.remaining()));
-        }
+        ensure_outside_of_attempt(lease)?;
 
         let slot = MarkSlot::of(self.clone(), request.clone());
         let resolving = async {
@@ -217,6 +211,21 @@ impl Engine {
             .await
             .map_err(|source| LockError::store(format!("resolve `{key}`"), source))
     }
+}
+
+/// Fails if an at-most-once call has asked an operator's method to save a result for its own key.
+///
+/// Holding the lock normally proves that no attempt is running, but the attempt's function and its
+/// `recover` reenter that lock. Deleting the mark would cancel the function's attempt. After `recover`,
+/// the call would write the mark again and start over.
+pub(super) fn ensure_outside_of_attempt(lease: &Lease) -> Result<(), LockError> {
+    let request = lease.request();
+    let key = request.keys.given_first();
+    if lease.has_running_attempt(key) {
+        let holder = format!("{}, whose attempt is still running", request.owner);
+        return Err(LockError::busy(key.as_str(), holder, lease.remaining()));
+    }
+    Ok(())
 }
 
 /// Deletes the key's result, and returns whether there was one. Fails if the key is in doubt.

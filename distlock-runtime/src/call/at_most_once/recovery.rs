@@ -21,7 +21,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::format::StoredMark;
-use super::operator::{MAX_SETTLE_WAIT, may_still_run, save_resolved};
+use super::operator::{MAX_SETTLE_WAIT, ensure_outside_of_attempt, may_still_run, save_resolved};
 use super::slot::{DatedMark, MarkSlot};
 use super::state::Lookup;
 use crate::base::clock::Time;
@@ -56,6 +56,7 @@ impl PendingRecovery {
         let Some(mut dated) = mark_of(&slot, doubt).await? else {
             return Ok(None);
         };
+        ensure_outside_of_attempt(&lease)?;
 
         // If the store doesn't report the mark's age, this process has to see the mark unchanged
         // for the whole of `settle` to know that it is old enough. That wait is only worthwhile if

@@ -538,6 +538,10 @@ impl State {
         matches!(self.phase, Phase::Running { .. } | Phase::Returned { .. })
     }
 
+    pub(super) fn is_recovering(&self) -> bool {
+        matches!(self.phase, Phase::Recovering(_))
+    }
+
     /// Returns the horizon that limits the lease. Returns `None` before the store confirms the
     /// mark, and after the attempt is over.
     pub(super) fn horizon(&self) -> Option<Horizon> {

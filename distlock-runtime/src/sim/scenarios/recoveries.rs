@@ -208,3 +208,23 @@ fn a_retry_ends_even_if_the_mark_expires_during_its_lookups() {
         });
     }
 }
+
+#[test]
+fn recover_cannot_use_an_operators_method_to_save_a_result_for_its_own_key() {
+    scenario(async |locks, _| {
+        Provider::new(SECOND, ms(0)).fail(&locks).await;
+        let doubt = locks.doubt("k").await.unwrap().unwrap();
+
+        let search = || async {
+            assert!(locks.resolve("k", &()).await.unwrap_err().is_busy());
+
+            let found = async { Ok::<_, LockError>(Some(())) };
+            assert!(locks.recover(&doubt, found).await.unwrap_err().is_busy());
+            Ok(None)
+        };
+        let request = order(&locks).idempotent(DAY).name("work").at_most_once();
+        let retry = Box::pin(request.recover(SECOND, search).run(work(5 * SECOND)));
+        retry.await.unwrap();
+        assert!((6 * SECOND..8 * SECOND).contains(&age()), "{:?}", age());
+    });
+}
