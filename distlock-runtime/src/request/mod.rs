@@ -301,9 +301,12 @@ impl Acquisition {
             .unzip();
 
         let (token, others) = tokens.split_first()?;
-        let request = self
+        let mut request = self
             .request
             .part(Keys::new(keys).ok()?, &self.request.settings);
+
+        // Releasing these locks continues the release that a caller may already be waiting for.
+        request.first_release = self.request.first_release.clone();
         Some(Acquisition {
             request: Arc::new(request),
             token: *token,

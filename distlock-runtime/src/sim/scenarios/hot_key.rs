@@ -362,6 +362,29 @@ fn however_a_call_ends_it_releases_only_its_other_key() {
     }
 }
 
+/// The other key is released only after the last write of the mark.
+#[cfg(feature = "idempotent")]
+#[test]
+fn the_other_key_of_a_dropped_attempt_does_not_refuse_the_next_call() {
+    scenario(async |locks, store| {
+        let first = async {
+            let once = locks.lock("x").idempotent(ms(60_000)).name("work");
+            let attempt = Box::pin(once.at_most_once().run(hang()));
+            let call = Box::pin(with_hot(&locks, "x").run(attempt));
+            timeout(ms(100), call).await.unwrap_err();
+            locks.lock("x").run(work(ms(1))).await
+        };
+        let slow_down = async {
+            sleep(ms(50)).await;
+            store.delay(ms(5));
+            with_hot(&locks, "y").run(work(ms(100))).await
+        };
+
+        let both = async { tokio::try_join!(first, slow_down) };
+        behind_a_local_holder(&locks, both).await.unwrap();
+    });
+}
+
 /// The first renewal is sent between 100 ms and 200 ms, and finds the other key released.
 #[test]
 fn a_late_renewal_of_the_other_key_does_not_stop_the_next_holder() {
