@@ -1,7 +1,7 @@
 //! Checks two rules about tokens in every simulation that uses a simulated network or a slow store:
 //!
 //! - No lease with a token is held when a release of that token is sent, or when it arrives.
-//! - A token that was sent in a release is never sent in an acquisition afterwards.
+//! - A token that a call has sent in a release is never sent in an acquisition afterwards.
 //!
 //! The first violation fails the simulation when it ends. An immediate panic would go unnoticed,
 //! because the watchdog survives a store that panics.
@@ -75,7 +75,11 @@ pub(super) fn check_acquisition(lock: &Lock<'_>) {
 /// Checks a release of `lock`, at the time when it is sent or arrives.
 pub(super) fn check_release(lock: &Lock<'_>) {
     with(|tokens| {
-        tokens.released.insert(lock.token.to_owned());
+        // An operator's release of a suspended lock has no ttl. The call that is suspending the lock
+        // can't know about it, and may repeat its transfer, which then fails because it creates nothing.
+        if !lock.ttl.is_zero() {
+            tokens.released.insert(lock.token.to_owned());
+        }
 
         let name = (lock.key.to_owned(), lock.token.to_owned());
         if let Some((lease, process)) = tokens.leases.get(&name)
