@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::acquiring::Acquiring;
 use super::claim::NoLock;
 use crate::LockError;
+use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::lease::Lease;
 use crate::queue::{Front, HandOvers};
@@ -21,6 +22,17 @@ impl Acquiring<'_> {
     pub(super) fn may_outrun_release(&self) -> bool {
         self.deadline.saturating_since(self.started) < LONG_WAIT
             && self.call.engine.make_way_for(&self.request().keys)
+    }
+
+    /// Returns the deadline for an attempt that may first wait for an earlier call's release. If that
+    /// wait were cut short, the call would blame the store for not responding.
+    pub(super) fn deadline_behind_release(&self) -> Time {
+        let deadline = self.deadline_for_an_answer();
+        if self.call.engine.make_way_for(&self.request().keys) {
+            deadline.max(Time::after(LONG_WAIT))
+        } else {
+            deadline
+        }
     }
 
     /// Waits for the locks as usual, and makes one more attempt if they are still busy.

@@ -238,10 +238,8 @@ impl Acquiring<'_> {
             .replace(Acquisition::of_parts(request.clone(), all));
 
         loop {
-            let refused = match self
-                .try_acquire(self.deadline_for_an_answer(), None)
-                .await?
-            {
+            let until = self.deadline_behind_release();
+            let refused = match self.try_acquire(until, None).await? {
                 Some(Ok(lease)) => return Ok(Together::Granted(lease)),
                 Some(Err(refused)) => refused,
                 None => Refused::out_of_time(),

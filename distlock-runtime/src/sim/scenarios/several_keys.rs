@@ -188,3 +188,25 @@ fn a_multi_key_call_asks_for_no_reservation_until_its_last_one_has_cooled_down()
         });
     }
 }
+
+/// The release of `c` takes from 5 ms to 305 ms, and the call receives `a` at 10 ms.
+#[test]
+fn a_short_wait_does_not_blame_the_store_while_this_process_is_releasing_a_later_key() {
+    scenario(async |other, store| {
+        let (locks, _) = Recorder::start(&store, true).await;
+        let holder = hold_until(&other, "a", 10).await;
+
+        let earlier = locks.lock("c").acquire().await.unwrap();
+        let slow_release = async {
+            sleep(ms(5)).await;
+            store.delay(ms(300));
+            drop(earlier);
+            sleep(ms(1)).await;
+            store.delay(Duration::ZERO);
+        };
+
+        let call = all_keys(&locks).wait(ms(20)).run(work(ms(0)));
+        tokio::join!(call, holder, slow_release).0.unwrap();
+        assert_eq!(age(), ms(305));
+    });
+}
