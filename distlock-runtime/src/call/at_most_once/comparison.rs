@@ -4,8 +4,8 @@
 use super::attempt::MarkedAttempt;
 use super::format::StoredMark;
 use crate::LockError;
-use crate::call::Purpose;
 use crate::call::saved::{Difference, SavedCall};
+use crate::call::{Purpose, Swap};
 use crate::types::error::IN_DOUBT;
 use crate::types::options::Options;
 
@@ -72,10 +72,15 @@ impl MarkedAttempt {
              missed; check that the lookup you pass to `LockManager::recover` uses the right ID",
         );
 
-        // If this write fails, `is_checked` stays set, and the next call runs its own `recover`
-        // again.
-        let swap = self.slot.swap(Some(&mark.text), &unchecked, Purpose::Start);
-        if let Err(error) = swap.await {
+        // The checked mark may have expired during the lookup, but the effect is still there.
+        let replace = |old| self.slot.swap(old, &unchecked, Purpose::Start);
+        let mut swap = replace(Some(&mark.text)).await;
+        if let Ok(Swap::Found(None)) = swap {
+            swap = replace(None).await;
+        }
+
+        // If the write fails, `is_checked` stays set, and the next call runs its own `recover` again.
+        if let Err(error) = swap {
             self.lease.reporter().failed(&error);
         }
     }

@@ -228,3 +228,27 @@ fn recover_cannot_use_an_operators_method_to_save_a_result_for_its_own_key() {
         assert!((6 * SECOND..8 * SECOND).contains(&age()), "{:?}", age());
     });
 }
+
+#[test]
+fn a_key_is_in_doubt_again_even_if_its_checked_mark_expires_while_the_effect_is_found() {
+    scenario(async |locks, _| {
+        let request = |name, search_time| {
+            let search = move || async move { work(search_time).await.map(Some) };
+            let request = locks.lock("k").idempotent(5 * SECOND).name(name);
+            request.at_most_once().recover(SECOND, search)
+        };
+        let charge = async { Err(LockError::NotInstalled) };
+        let first = request("pay", ms(0)).keep_doubt(DAY).run(charge);
+        Box::pin(first).await.unwrap_err();
+        sleep(2 * SECOND).await;
+
+        let doubt = locks.doubt("k").await.unwrap().unwrap();
+        let wrong_lookup = async { Ok::<_, LockError>(None::<()>) };
+        locks.recover(&doubt, wrong_lookup).await.unwrap();
+        assert!(locks.doubt("k").await.unwrap().is_none());
+
+        let other = request("refund", 6 * SECOND).run(work(ms(0)));
+        Box::pin(other).await.unwrap_err();
+        assert!(locks.doubt("k").await.unwrap().is_some());
+    });
+}
