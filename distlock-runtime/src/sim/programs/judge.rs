@@ -62,6 +62,8 @@ pub(super) struct CallRecord {
     leases: Vec<SeenLease>,
     /// The leases of the task during the latest run of `recover`, if there was one.
     lookup_leases: Option<Vec<SeenLease>>,
+    /// When the latest run of `recover` began, which is just after the call has read the mark.
+    lookup_began: Option<Duration>,
     /// Whether the caller has stopped waiting for the call.
     is_abandoned: bool,
     /// Whether the caller has received a value, an error or a panic.

@@ -261,11 +261,12 @@ impl Judge {
             is_marked && !attempt.is_replaced && (!is_closed || is_lost)
         };
         if !self.attempts.all.iter().any(is_open) {
+            let read = self.call(call).lookup_began.unwrap_or_else(age);
             self.broke_unless(
                 Promise::NoDoubtWithoutAttempt,
                 &[
                     (Excuse::WronglyInDoubt, self.may_have_stray_mark(key)),
-                    (Excuse::TicketUsedUp, self.may_have_late_mark(key)),
+                    (Excuse::TicketUsedUp, self.may_have_late_mark(key, read)),
                 ],
                 format_args!("{call:?} finds `{key}` in doubt, but no attempt was interrupted"),
             );
@@ -284,13 +285,14 @@ impl Judge {
             || self.was_revoked(key, since)
     }
 
-    /// Returns whether a call that hadn't started, or one of its callers, has just been moved out of
-    /// the function that held `key`. Its mark can then arrive after the release, and is cleared a moment later.
-    fn may_have_late_mark(&self, key: &str) -> bool {
+    /// Returns whether a call that hadn't started, or one of its callers, was moved out of the function
+    /// that held `key` just before the mark was `read`. Its mark can then arrive after the release, and
+    /// is cleared a moment later.
+    fn may_have_late_mark(&self, key: &str, read: Duration) -> bool {
         self.calls.iter().enumerate().any(|(number, record)| {
             let lineage = self.lineage(Call(number));
             let mut moves = lineage.filter_map(|call| self.call(call).moved);
-            let is_recent = |moved: Duration| age() < moved + Duration::from_secs(1);
+            let is_recent = |moved: Duration| read < moved + Duration::from_secs(1);
             writes_mark(record, key) && record.leases.is_empty() && moves.any(is_recent)
         })
     }

@@ -41,6 +41,7 @@ impl Judge {
             ending,
             leases: Vec::new(),
             lookup_leases: None,
+            lookup_began: None,
             is_abandoned: false,
             has_returned: false,
             has_fallen_back: false,

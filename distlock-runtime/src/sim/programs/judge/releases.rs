@@ -16,8 +16,10 @@ impl Judge {
         let calls = self.employers(caller);
         self.continue_attempts(&calls);
 
-        // A moved call can share a lock with a caller that no longer waits for it.
-        if calls.iter().any(|call| self.call(*call).moved.is_some()) {
+        // A moved call can share a lock with a caller that no longer waits for it, and so can the calls
+        // in its `recover`.
+        let mut lineage = caller.into_iter().flat_map(|call| self.lineage(call));
+        if lineage.any(|call| self.call(call).moved.is_some()) {
             return;
         }
         let leases = calls.iter().flat_map(|call| &self.call(*call).leases);

@@ -32,6 +32,7 @@ impl Judge {
         self.works_for(Some(call));
         self.check_length_of_wait(self.call(call).user);
         self.calls[call.0].lookup_leases = Some(leases.iter().map(SeenLease::new).collect());
+        self.calls[call.0].lookup_began = Some(age());
         self.check_limits_of_lookup(call);
 
         Lookup {
