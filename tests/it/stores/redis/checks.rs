@@ -118,28 +118,15 @@ async fn a_reconnect_does_not_repeat_earlier_warnings() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for _ in 0..5 {
+        // This can also close a connection during its handshake, so the call may need a retry.
         server.kill_clients("normal").await;
-        manager
-            .lock("k")
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        lock_and_release(&manager, "k").await;
     }
     once(&server, ServerCheck::Persistence, "appendonly");
     // Add another risky setting. Its warning shows that the checks run again on every reconnect.
     server.config("maxmemory-policy", "volatile-lru").await;
     server.kill_clients("normal").await;
-    manager
-        .lock("k")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    lock_and_release(&manager, "k").await;
     eventually("the other warning", async || warnings(&server).len() == 2).await;
     once(&server, ServerCheck::Persistence, "appendonly");
     once(&server, ServerCheck::Eviction, "volatile-lru");

@@ -11,12 +11,13 @@ async fn a_closed_idle_connection_does_not_fail_any_request(
     #[values(0, 1)] acks: u32,
 ) {
     let servers = followed(acks as usize, Server::options()).await;
-    let manager = builder(format!("{}{query}", servers[0].url()))
-        .replica_acks(acks)
-        .build()
-        .await
-        .unwrap();
     for _ in 0..3 {
+        // Use a new lock manager each time. The previous one may be reconnecting in the background,
+        // and a connection isn't idle during its handshake.
+        let manager = builder(format!("{}{query}", servers[0].url())).replica_acks(acks);
+        let manager = manager.build().await.unwrap();
+        lock_and_release(&manager, "first").await;
+
         assert!(servers[0].kill_clients("normal").await > 0);
         let guard = manager.lock("k").acquire().await.unwrap();
         servers[0].kill_clients("normal").await;
