@@ -18,8 +18,8 @@ impl Judge {
 
         // A moved call can share a lock with a caller that no longer waits for it, and so can the calls
         // in its `recover`.
-        let mut lineage = caller.into_iter().flat_map(|call| self.lineage(call));
-        if lineage.any(|call| self.call(call).moved.is_some()) {
+        let is_moved = |call| self.call(call).moved.is_some();
+        if caller.is_some_and(|call| self.lineage(call).any(is_moved)) {
             return;
         }
         let leases = calls.iter().flat_map(|call| &self.call(*call).leases);
