@@ -197,6 +197,23 @@ fn a_slow_request_to_shorten_a_lease_does_not_undo_the_last_renewal_of_a_shutdow
 }
 
 #[test]
+fn dropping_a_call_does_not_cancel_the_shortening_of_its_lease() {
+    scenario(async |locks, store| {
+        let body = async {
+            store.delay(ms(500));
+            Ok::<_, LockError>(())
+        };
+        let call = limited(&locks).run(body);
+        timeout(ms(100), call).await.unwrap_err();
+        store.delay(ms(0));
+
+        // The request asks for 6 s, and arrives at 500 ms.
+        sleep(ms(1_900)).await;
+        assert_eq!(time_left(&store).await, Some(ms(4_500)));
+    });
+}
+
+#[test]
 fn a_call_waits_for_its_lease_to_be_shortened_only_in_confirmed_release_mode() {
     for (release, end) in [(Release::Confirmed, 1_000), (Release::Background, 0)] {
         scenario(async |locks, store| {

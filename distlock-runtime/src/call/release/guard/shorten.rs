@@ -9,8 +9,12 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+
 use super::LockGuard;
 use crate::Release;
+use crate::base::erased::boxed;
 use crate::base::task;
 use crate::lease::{Lease, MinHold, shorten};
 
@@ -58,7 +62,32 @@ impl LockGuard {
         };
         match engine.watchdog.ensure_running() {
             Ok(runtime) if how == Release::Background => task::spawn_on(runtime, shortening),
-            _ => shortening.await,
+            _ => Shortening(Some(boxed(shortening))).finish().await,
+        }
+    }
+}
+
+/// A request that continues in its own task if the call is dropped. The request could otherwise still
+/// reach the store, and nothing would notice that it has undone a shutdown's last renewal.
+struct Shortening(Option<BoxFuture<'static, ()>>);
+
+impl Shortening {
+    async fn finish(mut self) {
+        if let Some(request) = &mut self.0 {
+            request.await;
+        }
+        self.0 = None;
+    }
+}
+
+impl Drop for Shortening {
+    fn drop(&mut self) {
+        // A future that has panicked must not be polled again.
+        if let Some(request) = self.0.take()
+            && !std::thread::panicking()
+            && Handle::try_current().is_ok()
+        {
+            task::spawn(request);
         }
     }
 }
