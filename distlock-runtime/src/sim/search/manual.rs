@@ -123,6 +123,8 @@ sentences! {
             running";
         WronglyInDoubt: GUARANTEES, "In rare cases, such as a crash just after saving a result, a \
             successful call's key appears to be in doubt";
+        LostInLookup: GUARANTEES, "If a call loses one key's lock while its `recover` is running for \
+            another key, the first key is in doubt until that run ends.";
         Paused: GUARANTEES, "**A process is paused** for longer than its lease";
         Unreachable: GUARANTEES, "**A store outage lasts longer than the time left on the lease**, and \
             the lock is lost.";

@@ -267,6 +267,7 @@ impl Judge {
                 &[
                     (Excuse::WronglyInDoubt, self.may_have_stray_mark(key)),
                     (Excuse::TicketUsedUp, self.may_have_late_mark(key, read)),
+                    (Excuse::LostInLookup, self.was_lost_in_lookup(key, read)),
                 ],
                 format_args!("{call:?} finds `{key}` in doubt, but no attempt was interrupted"),
             );
@@ -294,6 +295,19 @@ impl Judge {
             let mut moves = lineage.filter_map(|call| self.call(call).moved);
             let is_recent = |moved: Duration| read < moved + Duration::from_secs(1);
             writes_mark(record, key) && record.leases.is_empty() && moves.any(is_recent)
+        })
+    }
+
+    /// Returns whether a call has written a mark for `key`, lost that lock, and was still running
+    /// `recover` when the mark was `read`.
+    fn was_lost_in_lookup(&self, key: &str, read: Duration) -> bool {
+        self.calls.iter().enumerate().any(|(number, record)| {
+            let mut leases = record.lookup_leases.iter().flatten();
+            let is_lost = leases.any(|it| it.lease.key() == key && it.is_lost());
+            let was_looking = self.running_lookups().any(|it| it == Call(number))
+                || read < self.user(record.user).waits_since + super::users::GRACE;
+
+            writes_mark(record, key) && record.leases.is_empty() && is_lost && was_looking
         })
     }
 
