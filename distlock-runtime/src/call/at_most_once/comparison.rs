@@ -72,10 +72,13 @@ impl MarkedAttempt {
              missed; check that the lookup you pass to `LockManager::recover` uses the right ID",
         );
 
-        // The checked mark may have expired during the lookup, but the effect is still there.
+        // The checked mark may have expired during the lookup, but the effect is still there. If this
+        // call has lost its lock, a successor may instead have replaced the mark with a result.
         let replace = |old| self.slot.swap(old, &unchecked, Purpose::Start);
         let mut swap = replace(Some(&mark.text)).await;
-        if let Ok(Swap::Found(None)) = swap {
+        if let Ok(Swap::Found(None)) = swap
+            && !matches!(self.slot.result().await, Ok(Some(_)))
+        {
             swap = replace(None).await;
         }
 

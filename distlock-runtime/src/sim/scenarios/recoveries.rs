@@ -252,3 +252,36 @@ fn a_key_is_in_doubt_again_even_if_its_checked_mark_expires_while_the_effect_is_
         assert!(locks.doubt("k").await.unwrap().is_some());
     });
 }
+
+#[test]
+fn a_lookup_that_outlives_its_lock_leaves_no_mark_beside_a_successors_result() {
+    scenario(async |locks, store| {
+        let request = |name, search_time| {
+            let search = move || async move { work(search_time).await.map(Some) };
+            let request = locks.lock("k").on_lost(crate::OnLost::Finish);
+            let request = request.idempotent(20 * SECOND).name(name);
+            request.at_most_once().recover(SECOND, search)
+        };
+        let charge = async { Err(LockError::NotInstalled) };
+        let first = request("pay", ms(0)).run(charge);
+        Box::pin(first).await.unwrap_err();
+        sleep(2 * SECOND).await;
+
+        let doubt = locks.doubt("k").await.unwrap().unwrap();
+        let wrong_lookup = async { Ok::<_, LockError>(None::<()>) };
+        locks.recover(&doubt, wrong_lookup).await.unwrap();
+
+        let other = request("refund", 6 * SECOND);
+        let retry = async {
+            sleep(SECOND).await;
+            assert!(store.lose("k"));
+            sleep(SECOND).await;
+            Box::pin(request("pay", ms(0)).run(work(ms(0)))).await
+        };
+        let (other, retry) = tokio::join!(Box::pin(other.run(work(ms(0)))), retry);
+        assert!(other.is_err() && retry.is_ok(), "{other:?}, {retry:?}");
+
+        sleep(30 * SECOND).await;
+        assert!(locks.doubt("k").await.unwrap().is_none());
+    });
+}
