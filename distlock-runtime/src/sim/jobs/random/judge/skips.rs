@@ -109,9 +109,19 @@ impl Judge {
             Reason::Succeeded => None,
             Reason::TooLate | Reason::Other => {
                 let lost_packets = self.is_lossy.then_some(Excuse::TriggerNotTaken);
-                self.disturbance(&(asked..=age())).or(lost_packets)
+                let removal = self
+                    .has_discarded_run(asked)
+                    .then_some(Excuse::DiscardedRun);
+                let cause = self.disturbance(&(asked..=age()));
+                cause.or(lost_packets).or(removal)
             }
         }
+    }
+
+    /// Returns whether a run was in progress at `time`, and the job has been removed since it began.
+    fn has_discarded_run(&self, time: Duration) -> bool {
+        let mut running = self.runs.iter().filter(|run| run.span().contains(&time));
+        running.any(|run| self.timeline.has(Kind::Removal, &(run.start..=age())))
     }
 
     /// Returns the excuse for the command that `reason` names, if it has applied since `time`.
