@@ -1,7 +1,7 @@
 //! Checks that the runtime's generator of programs uses every argument, and every legal pair.
 //!
 //! The macro itself decides which pairs are legal, so a new argument fails these tests until
-//! `distlock-runtime/src/sim/programs/table.rs` has rows for it.
+//! `tests/sim/programs/table.rs` has rows for it.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
@@ -96,7 +96,7 @@ fn every_argument_is_legal_with_one_of_the_prerequisites() {
 }
 
 fn rows() -> Vec<Row> {
-    let path = "/../distlock-runtime/src/sim/programs/table.rs";
+    let path = "/../tests/sim/programs/table.rs";
     let table = std::fs::read_to_string(env!("CARGO_MANIFEST_DIR").to_owned() + path).unwrap();
     let (_, rows) = table.split_once("rows! {").unwrap();
 

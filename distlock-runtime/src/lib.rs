@@ -47,7 +47,10 @@ pub mod private;
 pub mod conformance;
 #[cfg(feature = "test-util")]
 pub mod test_util;
+
+// The simulation replaces this crate's clock and tasks, so it is compiled with the unit tests.
 #[cfg(test)]
+#[path = "../../tests/sim/mod.rs"]
 mod sim;
 
 pub use builtin::{Credentials, KeyLayout, MemoryStore, ServerCheck, StoreConfig, record};

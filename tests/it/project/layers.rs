@@ -58,7 +58,7 @@ const SEAMS: &[(&str, &[&str])] = &[
 ];
 
 /// The test helpers. They may import any layer, but no layer may import them.
-const OUTSIDE: &[&str] = &["conformance", "sim", "test_util"];
+const OUTSIDE: &[&str] = &["conformance", "test_util"];
 
 #[test]
 fn each_layer_imports_only_the_layers_below_it() {
