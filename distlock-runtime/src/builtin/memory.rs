@@ -383,8 +383,9 @@ mod tests {
     }
 
     #[cfg(feature = "conformance")]
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_memory_store_passes_the_conformance_tests() {
+        crate::test_util::follow_tokio_clock(std::time::SystemTime::now());
         crate::conformance::check(Arc::new(MemoryStore::new())).await;
     }
 

@@ -1,10 +1,10 @@
 //! The rules for exclusive locks, which every store must support.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{LONG, Rule, SHORT, Tested, joined, rules, short};
 use crate::store::Lock;

@@ -30,10 +30,10 @@ use std::fmt::Display;
 use std::ops::Deref;
 use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::{JoinError, JoinHandle};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::sync::Mutex;
 use crate::events::panic_text;

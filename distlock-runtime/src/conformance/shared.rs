@@ -1,6 +1,8 @@
 //! The rules for shared locks: read locks and semaphores (permits).
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::exclusive::none_if_one_is_held;
 use super::{LONG, MAX_WAIT, Rule, SHORT, Tested, rules, short};

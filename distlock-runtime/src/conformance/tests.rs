@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 
@@ -13,6 +13,7 @@ use crate::store::{
     Acquired, Answer, Boxed, Capabilities, Grant, Lock, LockStatus, Refusal, Released, Renewed,
     Store, StoreError, Unsupported,
 };
+use crate::test_util::follow_tokio_clock;
 
 #[derive(Clone, Copy, Debug)]
 enum Flaw {
@@ -76,8 +77,10 @@ const FLAWS: &[(Flaw, &str)] = &[
     (Flaw::OmitsTokens, "to include the holder's token"),
 ];
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_flaw_is_found_and_explained() {
+    follow_tokio_clock(SystemTime::now());
+
     let checks = FLAWS.iter().map(|(flaw, expected)| async move {
         let store = Flawed {
             flaw: *flaw,

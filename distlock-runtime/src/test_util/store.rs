@@ -478,8 +478,9 @@ mod tests {
     }
 
     #[cfg(feature = "conformance")]
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_test_store_passes_the_conformance_tests_without_faults() {
+        crate::test_util::follow_tokio_clock(std::time::SystemTime::now());
         crate::conformance::check(Arc::new(TestStore::new())).await;
     }
 
