@@ -36,8 +36,7 @@ fn rows(finding: &Finding) -> Vec<[String; 3]> {
     let server = finding
         .server
         .as_ref()
-        .map(|server| format!("{server}: "))
-        .unwrap_or_default();
+        .map_or_default(|server| format!("{server}: "));
     let mut rows = vec![[
         name(finding.severity).to_owned(),
         finding.check.to_owned(),

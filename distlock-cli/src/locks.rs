@@ -106,8 +106,8 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
             String::new()
         };
         text::status(&status, record.as_deref(), &suffix)
-            + &doubt.as_ref().map(text::doubt).unwrap_or_default()
-            + &job.as_ref().map(jobs::text::job).unwrap_or_default()
+            + &doubt.as_ref().map_or_default(text::doubt)
+            + &job.as_ref().map_or_default(jobs::text::job)
     };
 
     target.output.print(json, text).map(|()| 0)

@@ -55,7 +55,6 @@ mod interruptions;
 mod signals;
 
 use std::cell::{Cell, OnceCell};
-use std::convert::Infallible;
 use std::io::{self, IsTerminal};
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -454,7 +453,7 @@ impl Invocation<'_> {
 
     /// Prints the lock's holder if the wait is long and standard error is a terminal. Never
     /// returns.
-    async fn announce_wait(&self) -> Infallible {
+    async fn announce_wait(&self) -> ! {
         let Invocation {
             locks, run, phase, ..
         } = self;

@@ -15,6 +15,6 @@ pub fn unquoted(text: &str) -> &str {
     let text = trimmed(text);
     ['"', '\'']
         .into_iter()
-        .find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
+        .find_map(|quote| text.strip_circumfix(quote, quote))
         .map_or(text, str::trim)
 }

@@ -514,9 +514,6 @@ fn begin(
 pub(crate) fn return_type_hint(output: Option<&Type>, krate: &Path) -> TokenStream {
     let ty = match output {
         None => quote!(()),
-        // `!` can't be a type argument on stable Rust. It needs no hint, because nothing coerces to
-        // `!`.
-        Some(Type::Never(_)) => return TokenStream::new(),
         Some(ty) => {
             let mut ty = ty.clone();
             types::erase_impl_traits(&mut ty);

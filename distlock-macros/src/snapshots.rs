@@ -36,9 +36,8 @@ macro_rules! snapshot {
 /// Returns how many lines of formatted code the attribute adds to a function.
 fn added_lines(args: TokenStream, item: TokenStream) -> usize {
     let lines = |code: &str| code.lines().count();
-    let plain = syn::parse_file(&item.to_string())
-        .map(|file| prettyplease::unparse(&file))
-        .unwrap_or_default();
+    let plain =
+        syn::parse_file(&item.to_string()).map_or_default(|file| prettyplease::unparse(&file));
     lines(&expansion(args, item)) - lines(&plain)
 }
 

@@ -44,9 +44,7 @@ impl Connection {
 
     /// Sends a POST request, and returns the response's status line and headers.
     async fn post(&mut self, path: &str, cookie: &str, key: Option<usize>) -> String {
-        let key = key
-            .map(|key| format!("idempotency-key: {key:036}\r\n"))
-            .unwrap_or_default();
+        let key = key.map_or_default(|key| format!("idempotency-key: {key:036}\r\n"));
         let request = format!(
             "POST {path} HTTP/1.1\r\nhost: shop\r\ncookie: {cookie}\r\n{key}content-length: 100\r\n\r\n{:100}",
             ""

@@ -110,7 +110,7 @@ fn print_outcome(
     target.output.print(
         || serde_json::json!({ "key": key, "forgotten": forgotten, "doubt": shown.map(json::doubt) }),
         || {
-            let attempt = shown.map(text::attempt).unwrap_or_default();
+            let attempt = shown.map_or_default(text::attempt);
             format!("`{}` {said}\n{attempt}", quoted(key))
         },
     )

@@ -89,8 +89,7 @@ fn moves_an_argument(instrument: &Attribute) -> bool {
     let arguments = instrument
         .meta
         .require_list()
-        .map(|list| list.tokens.clone())
-        .unwrap_or_default();
+        .map_or_default(|list| list.tokens.clone());
 
     arguments.into_iter().any(
         |token| matches!(token, TokenTree::Ident(it) if it == "parent" || it == "follows_from"),

@@ -284,8 +284,7 @@ impl Names {
 
         let value = MODE
             .canonical(name)
-            .map(|mode| format!(" = {mode}"))
-            .unwrap_or_default();
+            .map_or_default(|mode| format!(" = {mode}"));
         format!("unknown argument `{name}`; did you mean `{meant}{value}`?")
     }
 }

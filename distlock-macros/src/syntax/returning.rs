@@ -166,9 +166,7 @@ pub(crate) fn touch(sig: &Signature, body: TokenStream, mentions: &Mentions) -> 
 
         let touched = stmts.iter().map(|stmt| {
             let local = names(sig).find_map(|name| binding_of(stmt, name));
-            let bound = local
-                .map(|local| params::bindings(&local.pat))
-                .unwrap_or_default();
+            let bound = local.map_or_default(|local| params::bindings(&local.pat));
             let touched = params::without_underscore(&bound)
                 .filter(|name| mentions.contains(&name.to_string()));
             quote_mixed!(#stmt #(let _ = &#touched;)*)

@@ -17,6 +17,7 @@ pub(crate) mod transfer;
 pub(super) mod own_transaction;
 pub(super) mod reuse;
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, Either, select};
@@ -31,7 +32,6 @@ use super::nested::NestedCall;
 use super::nested::frames;
 use super::release::guard::LockGuard;
 use super::release::min_hold;
-use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::events::AcquireReport;
 use crate::request::Acquisition;
@@ -251,10 +251,10 @@ async fn acquire_from_store(
         boxed(acquiring.check_keys()).await?;
     }
 
-    let wait = Wait {
-        acquisition,
-        started: acquiring.started,
-    };
+    // A long wait is logged even if the call fails or is cancelled.
+    let wait = DropGuard::new(acquiring.started, |started| {
+        acquisition.reporter().wait_ended(started.age());
+    });
     let (lease, front) = if request.settings.wait.is_none() {
         (acquiring.with_retries().await?, None)
     } else if acquiring.may_outrun_release() {
@@ -275,16 +275,4 @@ async fn acquire_from_store(
     // Log only now that the guard exists, so that the lock is released if the logger panics.
     drop(wait);
     Ok(guard.reported()?)
-}
-
-/// Logs a long wait on drop, so that the wait is logged even if the call fails or is cancelled.
-struct Wait<'a> {
-    acquisition: &'a Acquisition,
-    started: Time,
-}
-
-impl Drop for Wait<'_> {
-    fn drop(&mut self) {
-        self.acquisition.reporter().wait_ended(self.started.age());
-    }
 }

@@ -5,6 +5,7 @@
 //! Each request first acquires a permit for its [`Purpose`] and is then sent once. Use
 //! [`Engine::retry`] to retry a request after transient errors.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,11 +132,7 @@ impl Engine {
         acquisition.note_time();
         // The default `Store::replace_result` briefly locks the key. Create the guard before
         // sending the request, so that the lock is released even if this future is dropped.
-        let mut guard = ReleaseOnDrop {
-            engine: self,
-            acquisition: &acquisition,
-            is_needed: true,
-        };
+        let release = DropGuard::new((), |()| self.watchdog.release(acquisition.clone()));
 
         let locks = acquisition.locks(request.settings.command_timeout);
         let (starts_attempt, holder) = match purpose {
@@ -152,7 +149,9 @@ impl Engine {
         let found = permit
             .watch(self.store.replace_result(lock, old, new, keep))
             .await;
-        guard.is_needed = found.as_ref().is_err_and(StoreError::is_unsettled);
+        if !found.as_ref().is_err_and(StoreError::is_unsettled) {
+            DropGuard::dismiss(release);
+        }
 
         let found = found?;
         if found.as_deref() == old {
@@ -286,20 +285,4 @@ fn value_lock(request: &Request) -> Lock<'_> {
 fn result_lock(call: &Request) -> Lock<'_> {
     let key = call.keys.given_first().as_str();
     key_only(key, call.settings.command_timeout)
-}
-
-/// A guard that tells the watchdog to release any lock that the default implementation of
-/// `Store::replace_result` may have left behind.
-struct ReleaseOnDrop<'a> {
-    engine: &'a Engine,
-    acquisition: &'a Acquisition,
-    is_needed: bool,
-}
-
-impl Drop for ReleaseOnDrop<'_> {
-    fn drop(&mut self) {
-        if self.is_needed {
-            self.engine.watchdog.release(self.acquisition.clone());
-        }
-    }
 }

@@ -19,6 +19,7 @@
 //!   [`Retention`] on the locks. The loop also awaits [`Mailbox::stopped`] before it saves anything.
 
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -81,10 +82,13 @@ impl Mailbox {
             finisher: Started::default(),
         });
 
-        let mut stop = StopOnDrop {
-            mailbox: self,
-            invocation: Some(invocation.clone()),
-        };
+        // The function has to be stopped if the loop drops this call.
+        let stop = DropGuard::new(invocation.clone(), |invocation| {
+            *self.0.lock() = Messages {
+                request: Some(Request::Stop(invocation, Waker::noop().clone())),
+                result: None,
+            };
+        });
         let result = poll_fn(|cx| {
             let mut messages = self.0.lock();
             if let Some(result) = messages.result.take() {
@@ -96,7 +100,7 @@ impl Mailbox {
         })
         .await;
 
-        stop.invocation = None;
+        DropGuard::dismiss(stop);
         result
     }
 
@@ -116,24 +120,6 @@ impl Mailbox {
             _ => Poll::Ready(()),
         })
         .await;
-    }
-}
-
-/// A guard that asks for the function to be stopped if the loop drops its call.
-struct StopOnDrop<'a> {
-    mailbox: &'a Mailbox,
-    /// Removed when the function has returned.
-    invocation: Option<Arc<Invocation>>,
-}
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        if let Some(invocation) = self.invocation.take() {
-            *self.mailbox.0.lock() = Messages {
-                request: Some(Request::Stop(invocation, Waker::noop().clone())),
-                result: None,
-            };
-        }
     }
 }
 

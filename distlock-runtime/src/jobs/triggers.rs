@@ -12,6 +12,7 @@
 mod list;
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -90,7 +91,9 @@ impl Announcements {
         self.unwritten.lock().push((number, entry));
         // Remove the entry if this call fails or is dropped, because no other caller needs it
         // written.
-        let _entry = Unwritten(self, number);
+        let _entry = DropGuard::new((), |()| {
+            self.unwritten.lock().retain(|(known, _)| *known != number);
+        });
 
         // While we wait for our turn, another caller may write our entry as part of its own batch.
         let timer = self.locks.engine.watchdog.ensure_running()?;
@@ -168,16 +171,6 @@ impl Subscription {
             });
         });
         Ok(())
-    }
-}
-
-/// A guard that removes an entry from `unwritten` when dropped.
-struct Unwritten<'a>(&'a Announcements, u64);
-
-impl Drop for Unwritten<'_> {
-    fn drop(&mut self) {
-        let mut unwritten = self.0.unwritten.lock();
-        unwritten.retain(|(number, _)| *number != self.1);
     }
 }
 

@@ -155,18 +155,14 @@ impl Lease {
     }
 
     fn marks(&self) -> Vec<Arc<dyn Mark>> {
-        self.0
-            .mark_state
-            .get()
-            .map(|state| {
-                state
-                    .lock()
-                    .marks
-                    .iter()
-                    .filter_map(Weak::upgrade)
-                    .collect()
-            })
-            .unwrap_or_default()
+        self.0.mark_state.get().map_or_default(|state| {
+            state
+                .lock()
+                .marks
+                .iter()
+                .filter_map(Weak::upgrade)
+                .collect()
+        })
     }
 
     /// Gives up the lease if a renewal at `now` would extend it beyond a mark's horizon, the time

@@ -5,6 +5,7 @@
 //! and then campaigns again. The loop exits when the task returns with its lease still valid, or
 //! when the lock manager shuts down.
 
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -121,10 +122,7 @@ impl LockRequest {
             let campaign = run(
                 of_prepared(Ok(prepared)),
                 async {
-                    let _term = Term {
-                        engine: &engine,
-                        key: &key,
-                    };
+                    let _term = DropGuard::new((), |()| end_term(&engine, &key));
                     Ok(task(lease()).await)
                 },
                 by_outcome(),
@@ -171,18 +169,11 @@ fn first_campaign(engine: &Engine, key: &str) -> Option<Time> {
     last_term.max(standbys_poll.then(|| Time::after(PAUSE)))
 }
 
-/// A guard that records, when dropped, the time at which this process stopped being the leader.
-struct Term<'a> {
-    engine: &'a Engine,
-    key: &'a str,
-}
-
-impl Drop for Term<'_> {
-    fn drop(&mut self) {
-        let mut ended = self.engine.ended_terms.lock();
-        ended.retain(|(_, end)| end.age() < STEP_DOWN_PAUSE);
-        ended.push((self.key.to_owned(), Time::now()));
-    }
+/// Records the time at which this process stopped being the leader.
+fn end_term(engine: &Engine, key: &str) {
+    let mut ended = engine.ended_terms.lock();
+    ended.retain(|(_, end)| end.age() < STEP_DOWN_PAUSE);
+    ended.push((key.to_owned(), Time::now()));
 }
 
 /// Runs `campaign`, and cancels it if a shutdown begins before the lock is acquired.

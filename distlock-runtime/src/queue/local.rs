@@ -369,10 +369,7 @@ impl LocalQueue {
                 ..refusal.clone()
             },
             LastReply::Ours(lease) => {
-                let remaining = lease
-                    .upgrade()
-                    .map(|lease| lease.remaining())
-                    .unwrap_or_default();
+                let remaining = lease.upgrade().map_or_default(|lease| lease.remaining());
                 Refusal::by(owner, remaining)
             }
         }))

@@ -1,6 +1,5 @@
 //! `TestStore::fire`, which runs a scheduled job once.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -158,7 +157,7 @@ impl TestStore {
 ///
 /// The clock stands still while a blocking task runs. After each millisecond of real time, it
 /// advances by a step that grows with the time that has passed.
-async fn pace_clock() -> Infallible {
+async fn pace_clock() -> ! {
     const TICK: Duration = Duration::from_millis(1);
 
     let start = tokio::time::Instant::now();

@@ -20,7 +20,7 @@ impl Times {
             return Some(Times::Cron(Box::new(cron::Cron::new(expression, tz).ok()?)));
         }
 
-        let seconds = text.strip_prefix("every ")?.strip_suffix('s')?;
+        let seconds = text.strip_circumfix("every ", 's')?;
         Some(Times::Every(Duration::from_secs(seconds.parse().ok()?)))
     }
 

@@ -26,7 +26,6 @@
 //! doesn't reach the supervisor, and the command may exit before `distlock` has forwarded it.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
@@ -72,7 +71,7 @@ impl Relay {
     }
 
     /// Forwards signals to `program`, until the future is dropped.
-    pub(super) async fn forward_to(&mut self, program: &Program) -> Infallible {
+    pub(super) async fn forward_to(&mut self, program: &Program) -> ! {
         // Discard the witness's reports so far, because those signals might have arrived before the
         // command existed. A signal that arrives just as the command starts can therefore be
         // delivered twice, but that is better than losing it.

@@ -22,7 +22,7 @@ pub(super) fn spawn(start: &Start) -> Result<Pid, Report> {
         has_own_group,
         ..
     } = start;
-    let name = command.first().map(OsString::as_os_str).unwrap_or_default();
+    let name = command.first().map_or_default(OsString::as_os_str);
     let mut program = Command::new(name);
     if *has_own_group {
         program.process_group(0);

@@ -6,9 +6,7 @@ use super::{Shape, bind_lease, hidden_patterns, output};
 
 fn shown(sig: TokenStream) -> syn::Result<Option<(Shape, String)>> {
     let sig: Signature = syn::parse2(sig)?;
-    let output = output(&sig)
-        .map(|ty| ty.to_token_stream().to_string())
-        .unwrap_or_default();
+    let output = output(&sig).map_or_default(|ty| ty.to_token_stream().to_string());
     Ok(Some((Shape::of(&sig), output)).filter(|(shape, _)| *shape != Shape::Blocking))
 }
 

@@ -62,10 +62,7 @@ impl Observations {
     /// each. A node with zero time left may be evicted.
     pub(super) fn remaining(&self, key: &str, nodes: &[Node], now: Time) -> Vec<Duration> {
         let mut by_key = self.by_key.lock();
-        let known = by_key
-            .remove(key)
-            .map(|observed| observed.nodes)
-            .unwrap_or_default();
+        let known = by_key.remove(key).map_or_default(|observed| observed.nodes);
         let Some(max_ttl) = nodes.iter().map(|node| node.entry.ttl).max() else {
             return Vec::new();
         };

@@ -78,11 +78,7 @@ impl CallerState {
     /// Returns `true` if the caller can no longer rely on its node, so that the node may be
     /// removed.
     pub(super) fn is_expired(&self, now: Time) -> bool {
-        let ttl = self
-            .node
-            .as_ref()
-            .map(|node| node.entry.ttl)
-            .unwrap_or_default();
+        let ttl = self.node.as_ref().map_or_default(|node| node.entry.ttl);
         now >= self.keep_until.max(self.written.saturating_add(ttl))
     }
 

@@ -111,6 +111,6 @@ impl<S: Service> CoordinatedStore<S> {
     /// node.
     fn until_heartbeat(&self, lock: &Lock<'_>) -> Duration {
         let node = self.registry.get(lock).and_then(|caller| caller.node);
-        node.map(|node| node.entry.ttl / 3).unwrap_or_default()
+        node.map_or_default(|node| node.entry.ttl / 3)
     }
 }

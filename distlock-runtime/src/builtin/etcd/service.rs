@@ -71,7 +71,7 @@ impl Etcd {
             Some(_) if !found.succeeded => boxed(self.download(lock)).await?,
             short => short,
         };
-        let result = result.map(|result| String::from_utf8_lossy(&result.value).into_owned());
+        let result = result.map(|result| String::from_utf8_lossy_owned(result.value));
 
         Ok(View {
             nodes,

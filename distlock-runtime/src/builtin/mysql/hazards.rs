@@ -185,8 +185,7 @@ async fn rows(connection: &mut Connection, sql: &str) -> Result<Option<Rows>> {
 }
 
 pub(super) fn text(cell: Option<&Vec<u8>>) -> String {
-    cell.map(|cell| String::from_utf8_lossy(cell).into_owned())
-        .unwrap_or_default()
+    cell.map_or_default(|cell| String::from_utf8_lossy(cell).into_owned())
 }
 
 #[cfg(test)]

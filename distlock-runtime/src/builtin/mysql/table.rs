@@ -110,10 +110,7 @@ impl Table {
             .and_then(|clock| parse(clock.rows.first()?.first()?));
         self.cache.lock().set_clock(now, sent);
 
-        Ok(sets
-            .get(1)
-            .map(|first| first.rows.clone())
-            .unwrap_or_default())
+        Ok(sets.get(1).map_or_default(|first| first.rows.clone()))
     }
 
     /// Checks the user's privileges, so that we never acquire a lock that we can't renew or

@@ -354,9 +354,7 @@ impl Record {
 
         // A repeated transfer, such as an extension, never shortens the lease.
         let left = |holder: &Caller| holder.until.saturating_since(now.time);
-        let ttl = lock
-            .ttl
-            .max(self.holder(lock).map(left).unwrap_or_default());
+        let ttl = lock.ttl.max(self.holder(lock).map_or_default(left));
         self.holders.clear();
         upsert(&mut self.holders, CallerRole::Holds, lock, ttl, now);
 

@@ -80,7 +80,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     let (hosts, path) = url
         .location
         .split_at(url.location.find('/').unwrap_or(url.location.len()));
-    let login = url.credentials.map(encode_login).unwrap_or_default();
+    let login = url.credentials.map_or_default(encode_login);
 
     // The `redis` crate validates the login, the host and the database.
     let server = |host: &dyn std::fmt::Display| {
@@ -101,7 +101,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     }
 
     let hosts = several_hosts(hosts, &login, if has_sentinels { 26379 } else { 6379 })?;
-    let first = || server(&hosts.first().map(Host::to_string).unwrap_or_default());
+    let first = || server(&hosts.first().map_or_default(Host::to_string));
     match topology {
         SchemeTopology::Sentinel => {
             let sentinel = |host| {

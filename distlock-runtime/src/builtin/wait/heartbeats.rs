@@ -24,6 +24,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -154,7 +155,10 @@ impl Heartbeats {
     /// Runs the background task. It sends each server's heartbeats independently, so that an
     /// unresponsive server doesn't delay heartbeats to other servers.
     pub(crate) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
-        let _sender = (self.senders.count(), WakeAllOnDrop(wakeups));
+        // When this task ends, nothing would schedule its waiters again, so it wakes them all. They
+        // may still need the lock, because another lock manager can share the store.
+        let wake_all = DropGuard::new((), |()| wakeups.wake_up_to(usize::MAX));
+        let _sender = (self.senders.count(), wake_all);
         let mut rounds = FuturesUnordered::new();
         let mut busy = HashSet::new();
         let mut by_node = HashMap::<u64, Vec<_>>::new();
@@ -264,17 +268,6 @@ impl Heartbeats {
         self.due
             .lock()
             .push((now.saturating_add(pause), Arc::downgrade(idle)));
-    }
-}
-
-/// Wakes all waiters when a background task ends. Otherwise, the waiters whose heartbeats the task
-/// was sending would never be scheduled again. They may still need the lock, because another lock
-/// manager can share the store.
-struct WakeAllOnDrop<'a>(&'a Wakeups);
-
-impl Drop for WakeAllOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.wake_up_to(usize::MAX);
     }
 }
 

@@ -399,7 +399,7 @@ fn tls_options(
 ) -> Result<zookeeper_client::TlsOptions, Error> {
     let text = |pem: &crate::builtin::Pem| String::from_utf8_lossy(&pem.text).into_owned();
     let tls = zookeeper_client::TlsOptions::new()
-        .with_pem_ca(&certificates.roots.as_ref().map(text).unwrap_or_default())?;
+        .with_pem_ca(&certificates.roots.as_ref().map_or_default(text))?;
     match &certificates.client {
         Some((certificate, key)) => tls.with_pem_identity(&text(certificate), &text(key)),
         None => Ok(tls),

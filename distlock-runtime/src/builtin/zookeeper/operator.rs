@@ -27,7 +27,7 @@ pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec
             // The name is truncated, so the key is in the znode's data.
             None => match client.get_data(&path).await {
                 Err(Error::NoNode) => continue,
-                found => String::from_utf8_lossy(&found?.0).into_owned(),
+                found => String::from_utf8_lossy_owned(found?.0),
             },
         };
 

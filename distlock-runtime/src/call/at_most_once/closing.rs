@@ -31,6 +31,7 @@
 //! was written, or saves the result with `save_parameter`. The mark is then deleted after the
 //! commit. `shutdown` waits for this deletion only if the locked function itself commits.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -312,15 +313,6 @@ impl MarkedAttempt {
     }
 }
 
-/// Ends an attempt whose result wasn't saved, when it is dropped.
-struct EndsUnsaved(Arc<MarkedAttempt>);
-
-impl Drop for EndsUnsaved {
-    fn drop(&mut self) {
-        self.0.clone().save_ended(SaveEnd::Unknown);
-    }
-}
-
 impl Mark for MarkedAttempt {
     fn check_horizon(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time> {
         self.keep_horizon_ahead(now, ttl)
@@ -357,7 +349,9 @@ impl Mark for MarkedAttempt {
             (Fate::Saved, _) if is_deleted => self.save_ended(SaveEnd::SavedAndUnmarked),
             (Fate::Saved, _) => self.save_ended(SaveEnd::Saved),
             // Without a result, `settle` has to count from the end of any detached work.
-            (_, Some(work)) => work.defer(Box::new(EndsUnsaved(self))),
+            (_, Some(work)) => work.defer(Box::new(DropGuard::new(self, |it| {
+                it.save_ended(SaveEnd::Unknown);
+            }))),
             (_, None) => self.save_ended(SaveEnd::Unknown),
         }
     }

@@ -56,10 +56,7 @@ pub(super) fn cut(key: &str) -> &str {
 
 /// Truncates a string at a character boundary.
 fn truncated(text: &str, max_bytes: usize) -> &str {
-    (0..=max_bytes.min(text.len()))
-        .rev()
-        .find_map(|end| text.get(..end))
-        .unwrap_or_default()
+    text.split_at(text.floor_char_boundary(max_bytes)).0
 }
 
 /// A new value to store as a key's mark.
@@ -420,7 +417,7 @@ impl StoredMark {
             // determines which request may receive it.
             _ => {
                 let record = SavedCall::parse(&self.text);
-                let mut head = record.map(|record| record.identity()).unwrap_or_default();
+                let mut head = record.map_or_default(|record| record.identity());
                 member(&mut head, "mark", Some(1));
                 head
             }

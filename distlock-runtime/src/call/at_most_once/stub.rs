@@ -8,7 +8,6 @@
     reason = "the signatures are those of the real types"
 )]
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use crate::LockError;
@@ -17,7 +16,7 @@ use crate::lease::Lease;
 use crate::request::{Acquisition, Request, ResultMark};
 use crate::store::{MarkChange, MarkQuery, StoreError};
 
-pub(crate) struct MarkedAttempt(Infallible);
+pub(crate) struct MarkedAttempt(!);
 
 impl MarkedAttempt {
     pub(crate) fn begin(
@@ -63,7 +62,7 @@ impl MarkedAttempt {
 
 pub(crate) struct FirstWrite {
     pub(crate) change: Arc<MarkChange>,
-    never: Infallible,
+    never: !,
 }
 
 impl FirstWrite {
@@ -76,7 +75,7 @@ impl FirstWrite {
     }
 }
 
-pub(crate) struct DoubtCheck(Infallible);
+pub(crate) struct DoubtCheck(!);
 
 impl DoubtCheck {
     pub(crate) fn query(_: &Engine, _: &Request) -> Option<Box<MarkQuery>> {
@@ -94,7 +93,7 @@ impl DoubtCheck {
 
 pub(crate) struct UnreadableResult {
     pub(crate) engine: Arc<Engine>,
-    never: Infallible,
+    never: !,
 }
 
 impl UnreadableResult {

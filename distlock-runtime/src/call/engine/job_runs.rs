@@ -83,7 +83,7 @@ pub(in crate::call) fn ensure_time_to_finish(own: Option<&Lease>) -> Result<(), 
     }
 
     // The other attributes of the same function aren't its callers.
-    let mut own_leases = own.map(Lease::stacked).unwrap_or_default();
+    let mut own_leases = own.map_or_default(Lease::stacked);
     own_leases.extend(own.cloned());
     let is_caller = |lease: &Lease| !own_leases.iter().any(|own| own.is(lease));
 

@@ -67,7 +67,7 @@ impl LockOrder {
             .collect();
         wanted.dedup();
 
-        for (from, to) in wanted.iter().zip(wanted.iter().skip(1)) {
+        for [from, to] in wanted.array_windows() {
             self.add((from, to), Edge::Sorted(site.function));
         }
 

@@ -25,6 +25,7 @@ mod shorten;
 #[cfg(feature = "idempotent")]
 mod suspend;
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
@@ -388,7 +389,10 @@ impl Drop for LockGuard {
                 attempt.work_ended();
                 return attempt.close_in_background(self.take());
             };
-            work.defer(Box::new(EndsOnDrop(attempt)));
+            work.defer(Box::new(DropGuard::new(attempt, |attempt| {
+                attempt.work_ended();
+                attempt.close_in_background(());
+            })));
         }
 
         if self.is_released {
@@ -414,16 +418,6 @@ impl Drop for LockGuard {
         if self.is_reported {
             self.lease.reporter().ended(self.lease.held_for());
         }
-    }
-}
-
-/// Ends an attempt whose lock is already gone.
-struct EndsOnDrop(Arc<MarkedAttempt>);
-
-impl Drop for EndsOnDrop {
-    fn drop(&mut self) {
-        self.0.work_ended();
-        self.0.clone().close_in_background(());
     }
 }
 

@@ -107,9 +107,7 @@ impl Cron {
 
     /// Formats `time` as a date in the expression's time zone.
     pub(crate) fn date(&self, time: u64) -> String {
-        timestamp(time)
-            .map(|time| time.to_zoned_datetime(self.zone.clone()).to_string())
-            .unwrap_or_default()
+        timestamp(time).map_or_default(|time| time.to_zoned_datetime(self.zone.clone()).to_string())
     }
 }
 

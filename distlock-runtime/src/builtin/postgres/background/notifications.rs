@@ -1,6 +1,5 @@
 //! The `LISTEN` connection, which the server uses to wake waiters when a lock is released.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ pub(crate) async fn subscribe(pools: &Pools) -> StoreError {
 
 /// Opens a connection outside the pools, and keeps it subscribed. The connection's driver task
 /// delivers the notifications.
-async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
+async fn listen(pools: &Pools) -> Result<!, StoreError> {
     // Connect the pool first, so that renewals have a connection before the listener takes one.
     if !pools.get(Purpose::Other).await?.is_direct() {
         // Don't use `LISTEN` behind a pooler, which would deliver our notifications to other

@@ -99,10 +99,7 @@ fn entries(path: &str) -> impl Iterator<Item = String> {
 
     path.split(is_separator).map(|entry| {
         let entry = entry.trim_matches(is_space);
-        match entry
-            .strip_prefix('"')
-            .and_then(|rest| rest.strip_suffix('"'))
-        {
+        match entry.strip_circumfix('"', '"') {
             Some(quoted) => quoted.replace("\"\"", "\""),
             None => entry.to_ascii_lowercase(),
         }

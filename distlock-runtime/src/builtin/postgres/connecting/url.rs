@@ -150,10 +150,7 @@ impl Parameters {
         let value = percent_decode_str(parameter.value);
 
         // `options[name]=value` is short for `-c name=value` in `options`.
-        if let Some(setting) = given
-            .strip_prefix("options[")
-            .and_then(|rest| rest.strip_suffix(']'))
-        {
+        if let Some(setting) = given.strip_circumfix("options[", ']') {
             let option = format!("{setting}={}", value.decode_utf8_lossy())
                 .replace('\\', r"\\")
                 .replace(' ', r"\ ");
@@ -210,8 +207,8 @@ pub(crate) fn bad(name: &str, expected: &str) -> LockError {
         .iter()
         .find(|known| known.0 == name)
         .and_then(|known| known.1);
-    let default = variable
-        .map(|variable| format!(" (check the URL and the `{variable}` environment variable)"))
-        .unwrap_or_default();
+    let default = variable.map_or_default(|variable| {
+        format!(" (check the URL and the `{variable}` environment variable)")
+    });
     invalid("url", format!("`{name}` must be {expected}{default}"))
 }

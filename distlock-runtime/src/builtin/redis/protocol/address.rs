@@ -8,10 +8,7 @@ impl Host {
     /// Parses `host:port`. The host may be an IPv6 address, with or without brackets, or empty.
     pub(crate) fn parse(text: &str) -> Option<Host> {
         let (host, port) = text.rsplit_once(':')?;
-        let host = host
-            .strip_prefix('[')
-            .and_then(|host| host.strip_suffix(']'))
-            .unwrap_or(host);
+        let host = host.strip_circumfix('[', ']').unwrap_or(host);
         Some(Host {
             name: host.to_owned(),
             port: port.parse().ok()?,

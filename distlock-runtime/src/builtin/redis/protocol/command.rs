@@ -1,5 +1,6 @@
 //! Builds commands in RESP, the Redis wire format.
 
+use core::fmt::NumBuffer;
 use std::cell::Cell;
 use std::mem;
 
@@ -47,7 +48,7 @@ impl Command {
     }
 
     pub(crate) fn number(self, number: u64) -> Command {
-        self.arg(itoa::Buffer::new().format(number))
+        self.arg(number.format_into(&mut NumBuffer::new()))
     }
 
     /// Adds the concatenation of `parts` as one argument.
@@ -124,7 +125,7 @@ pub(crate) fn write_count(kind: u8, count: usize, out: &mut Vec<u8>) {
         }
         _ => {
             out.push(kind);
-            out.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
+            out.extend_from_slice(count.format_into(&mut NumBuffer::new()).as_bytes());
             out.extend_from_slice(b"\r\n");
         }
     }

@@ -14,6 +14,7 @@
 //! - A bare lock's helper keys have their own namespace, because the application may already use a
 //!   name such as `{order:42}:result`.
 
+use core::fmt::NumBuffer;
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
@@ -84,10 +85,12 @@ impl Command {
             KeyLayout::Tagged => self.joined(&[prefix, "{", key, "}", suffix]),
             KeyLayout::Bare if suffix.is_empty() => self.joined(&[prefix, key]),
             KeyLayout::Bare => {
-                let mut digits = itoa::Buffer::new();
+                let mut digits = NumBuffer::new();
                 let [head, tail] = match name.hashed() {
                     // A hash tag can't contain `}`, so use a number that hashes to the same slot.
-                    [_, tail] if tail.contains('}') => ["", digits.format(tag_in(name.slot()))],
+                    [_, tail] if tail.contains('}') => {
+                        ["", tag_in(name.slot()).format_into(&mut digits)]
+                    }
                     hashed => hashed,
                 };
                 self.joined(&[prefix, BARE_HELPERS, head, tail, "}", key, suffix])
@@ -113,7 +116,7 @@ fn tag_in(slot: u16) -> u32 {
         let mut by_slot = vec![0; SLOTS.into()];
         // Count down, so that the smallest number for each slot is written last.
         for number in (0..LIMIT).rev() {
-            let slot = slot_of(["", itoa::Buffer::new().format(number)]);
+            let slot = slot_of(["", number.format_into(&mut NumBuffer::new())]);
             if let Some(smallest) = by_slot.get_mut(usize::from(slot)) {
                 *smallest = number;
             }
@@ -170,7 +173,7 @@ impl Pattern<'_> {
         };
 
         let key = match (layout, self.suffix) {
-            (KeyLayout::Tagged, _) => decode_hash_tag(name.strip_prefix('{')?.strip_suffix('}')?),
+            (KeyLayout::Tagged, _) => decode_hash_tag(name.strip_circumfix('{', '}')?),
             (KeyLayout::Bare, None) if name.starts_with(BARE_HELPERS) => return None,
             (KeyLayout::Bare, None) => name.to_owned(),
             (KeyLayout::Bare, Some(_)) => {

@@ -1,6 +1,8 @@
 //! The format of a lock's value in Redis. Programs in other languages read and write the same
 //! format.
 
+use core::fmt::NumBuffer;
+
 use super::command::Command;
 use crate::base::clock::from_unix_millis;
 use crate::store::{Holder, Lock, LockMode};
@@ -13,11 +15,11 @@ use crate::store::{Holder, Lock, LockMode};
 /// If the lock is exclusive and wasn't acquired through the queue, the value ends with another
 /// slash. The scripts append the wait flag `+` to such a value while the lock has waiters. As a
 /// result, a plain compare-and-delete fails exactly when the release has to serve a queue.
-fn parts<'a>(lock: &Lock<'a>, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
+fn parts<'a>(lock: &Lock<'a>, digits: &'a mut NumBuffer<u64>) -> [&'a str; 6] {
     let (dashes, time) = if lock.asked_at == 0 {
         ("", "")
     } else {
-        ("--", digits.format(lock.asked_at))
+        ("--", lock.asked_at.format_into(digits))
     };
     [
         lock.token,
@@ -45,7 +47,7 @@ pub(crate) fn is_value_of(lock: &Lock<'_>, found: &str) -> bool {
 impl Command {
     /// Adds the value of a lock.
     pub(crate) fn value(self, lock: &Lock<'_>) -> Command {
-        self.joined(&parts(lock, &mut itoa::Buffer::new()))
+        self.joined(&parts(lock, &mut NumBuffer::new()))
     }
 }
 
@@ -118,7 +120,7 @@ pub(crate) fn token(head: &str) -> &str {
 mod tests {
     use std::time::Duration;
 
-    use super::{holder, is_value_of, owner, parts};
+    use super::{NumBuffer, holder, is_value_of, owner, parts};
     use crate::store::{Lock, LockMode};
 
     const TOKEN: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
@@ -152,7 +154,7 @@ mod tests {
     #[test]
     fn only_an_exclusive_non_waiting_value_ends_with_a_slash() {
         let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
-        let value = |lock: Lock<'_>| parts(&lock, &mut itoa::Buffer::new()).concat();
+        let value = |lock: Lock<'_>| parts(&lock, &mut NumBuffer::new()).concat();
         assert_eq!(value(lock), format!("{TOKEN}/test/"));
         assert_eq!(
             value(Lock {

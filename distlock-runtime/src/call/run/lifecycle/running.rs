@@ -5,6 +5,7 @@
 //! `on_lost = finish`.
 
 use std::cell::Cell;
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -185,14 +186,14 @@ pub(super) fn poll_holding(
     let is_protected = running.protection.is_some();
     let _protected = is_protected.then(ProtectedFunction::enter);
 
-    let mut stopping = StopsCall { running, body };
-    let Some(guard) = &stopping.running.guard else {
+    let mut stopping = DropGuard::new((&mut *running, body), |(running, body)| stop(running, body));
+    let (call, body) = &mut *stopping;
+    let Some(guard) = &call.guard else {
         return Poll::Pending;
     };
 
-    let level = stopping.running.level.as_ref();
-    let polled = poll_body(guard, level, stopping.body.as_mut(), checked, cx)?;
-    std::mem::forget(stopping);
+    let polled = poll_body(guard, call.level.as_ref(), body.as_mut(), checked, cx)?;
+    DropGuard::dismiss(stopping);
 
     if polled.is_pending() {
         running.protect();
@@ -203,25 +204,18 @@ pub(super) fn poll_holding(
     guard.map_or(Poll::Pending, |guard| Poll::Ready(Ok(guard)))
 }
 
-/// Drops the body and then its guard if the lock is lost or the body panics.
-struct StopsCall<'a, 'b, 'c> {
-    running: &'a mut Running,
-    body: Pin<&'b mut (dyn Body + 'c)>,
-}
+/// Drops the body and then its guard, after the lock was lost or the body has panicked.
+fn stop(running: &mut Running, body: Pin<&mut dyn Body>) {
+    // Take the guard first, so that the lock is released even if a destructor panics.
+    let guard = running.guard.take();
 
-impl Drop for StopsCall<'_, '_, '_> {
-    fn drop(&mut self) {
-        // Take the guard first, so that the lock is released even if a destructor panics.
-        let guard = self.running.guard.take();
+    let was_stopping = IS_STOPPING.replace(true);
+    body.stop();
+    IS_STOPPING.set(was_stopping);
 
-        let was_stopping = IS_STOPPING.replace(true);
-        self.body.as_mut().stop();
-        IS_STOPPING.set(was_stopping);
-
-        // The function may have returned before the call of an inner lock attribute panicked.
-        if let Some(mut guard) = guard {
-            self.running.pass_result_to(&mut guard);
-        }
+    // The function may have returned before the call of an inner lock attribute panicked.
+    if let Some(mut guard) = guard {
+        running.pass_result_to(&mut guard);
     }
 }
 

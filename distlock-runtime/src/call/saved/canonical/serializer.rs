@@ -1,5 +1,6 @@
 //! Maps serde's data model onto the encoder in the same way that `serde_json` maps it onto JSON.
 
+use core::fmt::NumBuffer;
 use std::any::type_name;
 
 use serde::ser::{self, Serialize, Serializer};
@@ -146,7 +147,7 @@ impl<'a> Serializer for &'a mut Encoder {
 impl Encoder {
     /// Tags an enum variant with its index, because two variants may be renamed to the same string.
     fn variant(&mut self, name: &str, index: u32) -> &mut Encoder {
-        self.tag(name).tag(itoa::Buffer::new().format(index))
+        self.tag(name).tag(index.format_into(&mut NumBuffer::new()))
     }
 }
 

@@ -181,9 +181,7 @@ impl<'a> Redirects<'a> {
     async fn known(&self, mut address: Host) -> Option<Host> {
         // An empty host name refers to the host that sent the redirect.
         if address.name.is_empty() {
-            address.name = Host::parse(self.node.address())
-                .map(|own| own.name)
-                .unwrap_or_default();
+            address.name = Host::parse(self.node.address()).map_or_default(|own| own.name);
         }
 
         if self.cluster.knows(&address) {

@@ -140,8 +140,7 @@ pub(super) fn of_one_cluster(views: Vec<View>, known: &BTreeSet<String>) -> Vec<
             .iter()
             .rev()
             .max_by_key(support)
-            .map(|view| view.ids.clone())
-            .unwrap_or_default()
+            .map_or_default(|view| view.ids.clone())
     } else {
         known.clone()
     };

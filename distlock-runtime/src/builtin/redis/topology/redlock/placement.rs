@@ -179,11 +179,7 @@ impl LockValue {
 
     /// Calls `change` with the state on one server, under the mutex.
     fn with<T: Default>(&self, server: usize, change: impl FnOnce(&mut CopyState) -> T) -> T {
-        self.copies
-            .lock()
-            .get_mut(server)
-            .map(change)
-            .unwrap_or_default()
+        self.copies.lock().get_mut(server).map_or_default(change)
     }
 
     /// Records that a `SET` is about to be sent. Returns `false` if the value is being released or

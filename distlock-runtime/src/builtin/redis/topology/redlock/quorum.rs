@@ -114,12 +114,7 @@ impl Votes {
             reasons.push(format!("{} rejected the request", self.no));
         }
 
-        let name = |node: usize| {
-            nodes
-                .get(node)
-                .map(|node| format!("{node:?}"))
-                .unwrap_or_default()
-        };
+        let name = |node: usize| nodes.get(node).map_or_default(|node| format!("{node:?}"));
         for (node, found) in &self.foreign {
             reasons.push(format!("{}: the key holds {found}", name(*node)));
         }

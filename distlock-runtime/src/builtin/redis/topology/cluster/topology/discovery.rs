@@ -174,7 +174,7 @@ impl Cluster {
         // Use at most half of the timeout, so that silent seeds can't make the request time out.
         let limit = PERIOD.min(within / 2);
         let replies = timeout(limit, boxed(query(self.seed_nodes(), within))).await;
-        replies.map(|(views, _)| views).unwrap_or_default()
+        replies.map_or_default(|(views, _)| views)
     }
 
     fn has_named_seeds(&self) -> bool {
