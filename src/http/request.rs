@@ -98,8 +98,7 @@ pub(super) fn content(head: &Parts, body: &[u8]) -> [u8; 32] {
     let content_type = head
         .headers
         .get(CONTENT_TYPE)
-        .map(HeaderValue::as_bytes)
-        .unwrap_or_default();
+        .map_or_default(HeaderValue::as_bytes);
     Sha256::new()
         .chain_update(head.uri.query().unwrap_or_default())
         .chain_update("\n")

@@ -51,10 +51,7 @@ fn suggestions_never_edit_a_key_template() {
         "the mistakes are no longer of the kind for which something is offered: {edits:?}"
     );
     for (line, edited) in edits {
-        let template = line
-            .find(" = \"")
-            .map(|start| &line[start..])
-            .unwrap_or_default();
+        let template = line.find(" = \"").map_or_default(|start| &line[start..]);
         assert!(
             edited.ends_with(template),
             "`{line}` would become `{edited}`"

@@ -50,10 +50,7 @@ async fn keep_up(handle: &'static PrometheusHandle) {
 
 /// Serves `GET /metrics`, which includes the metrics from distlock's `metrics-0_25` feature.
 pub async fn metrics() -> impl IntoResponse {
-    let text = METRICS
-        .get()
-        .map(PrometheusHandle::render)
-        .unwrap_or_default();
+    let text = METRICS.get().map_or_default(PrometheusHandle::render);
     ([("content-type", "text/plain; version=0.0.4")], text)
 }
 

@@ -98,8 +98,7 @@ pub(super) async fn mark(cx: &Context) -> serde_json::Value {
     let mut lock = Lock::new("k%distlock.mark", "", TTL);
     lock.timeout = LONG;
     let text = cx.other.store().result(lock).await.unwrap();
-    text.map(|text| serde_json::from_str(&text).unwrap())
-        .unwrap_or_default()
+    text.map_or_default(|text| serde_json::from_str(&text).unwrap())
 }
 
 /// Asserts that the in-progress marker for `k` is gone, unless a failover could preserve its deletion

@@ -425,8 +425,7 @@ fn copy(from: &Path, to: &Path, world: &World, repeat: u32) {
     }
     for (number, log) in world
         .backend()
-        .map(Backend::logs)
-        .unwrap_or_default()
+        .map_or_default(Backend::logs)
         .iter()
         .enumerate()
     {

@@ -208,7 +208,7 @@ impl Kubernetes {
 
     /// Returns the response body, or `None` if the request didn't succeed.
     async fn send(&self, method: &str, path: &str, body: Option<Value>) -> Option<String> {
-        let body = body.map(|body| body.to_string()).unwrap_or_default();
+        let body = body.map_or_default(|body| body.to_string());
         let request = format!(
             "{method} {path} HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n\
              Content-Length: {}\r\n\r\n{body}",

@@ -295,8 +295,7 @@ impl Server {
             .options
             .password
             .as_ref()
-            .map(|password| format!(":{password}@"))
-            .unwrap_or_default();
+            .map_or_default(|password| format!(":{password}@"));
         format!("redis://{password}{address}")
     }
 
