@@ -7,7 +7,6 @@ pub(super) mod manual;
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Instant;
 
@@ -19,8 +18,12 @@ use super::from_environment;
 pub(super) struct Search<P = Promise, E = Excuse> {
     /// The filter that selects the search's test.
     pub(super) test: &'static str,
-    /// The number of seeds that the gate runs.
+    /// The number of seeds that the gate runs, counting from zero.
+    pub(super) gate_seeds: u64,
+    /// The number of seeds that the gate and the long suite run together.
     pub(super) fixed_seeds: u64,
+    /// The later seeds that have found a fault. The gate runs them too.
+    pub(super) regression_seeds: &'static [u64],
     /// Generates an input, and formats it.
     pub(super) describe: fn(u64, &mut Choices) -> String,
     /// Generates an input, runs it and judges its history.
@@ -53,47 +56,55 @@ impl<P, E> Default for Verdict<P, E> {
 }
 
 impl<P: Sentence, E: Sentence> Search<P, E> {
-    /// Fails if any seed breaks a promise.
+    /// Fails if any of the gate's seeds breaks a promise.
     ///
     /// `SIM_SEED` sets the first seed, and `SIM_COUNT` sets the number of seeds. Alternatively,
     /// `SIM_SECONDS` runs new seeds for a fixed time.
     pub(super) fn check(&self) {
         let seconds = from_environment("SIM_SECONDS", 0);
-        let new_seed = if seconds > 0 {
-            fastrand::u64(..1 << 48)
-        } else {
-            0
-        };
-        let first = from_environment("SIM_SEED", new_seed);
-        let count = from_environment("SIM_COUNT", self.fixed_seeds);
+        if seconds > 0 {
+            let first = from_environment("SIM_SEED", fastrand::u64(..1 << 48));
+            let start = Instant::now();
+            let seeds = (first..).take_while(|_| start.elapsed().as_secs() < seconds);
 
-        let start = Instant::now();
-        let continues = |done| match seconds {
-            0 => done < count,
-            _ => start.elapsed().as_secs() < seconds,
-        };
-        self.run_seeds(first, continues).report(self, first);
+            println!("running the seeds from {first} on");
+            return self.check_seeds(seeds);
+        }
+
+        let first = from_environment("SIM_SEED", 0);
+        self.check_seeds(first..first + from_environment("SIM_COUNT", self.gate_seeds));
     }
 
-    /// Runs consecutive seeds on all cores, for as long as `continues` accepts the number run so far.
-    fn run_seeds(&self, first: u64, continues: impl Fn(u64) -> bool + Sync) -> Tally<P, E> {
-        let (tally, next) = (Mutex::new(Tally::new()), AtomicU64::new(0));
+    /// Fails if any seed that has found a fault breaks a promise again.
+    pub(super) fn check_regressions(&self) {
+        self.check_seeds(self.regression_seeds.iter().copied());
+    }
+
+    /// Fails if any of the fixed seeds that the gate leaves out breaks a promise.
+    pub(super) fn check_remaining(&self) {
+        self.check_seeds(self.gate_seeds..self.fixed_seeds);
+    }
+
+    /// Runs the seeds on all cores.
+    fn check_seeds(&self, seeds: impl Iterator<Item = u64> + Send) {
+        let (tally, seeds) = (Mutex::new(Tally::new()), Mutex::new(seeds));
+        let next_seed = || seeds.lock().unwrap().next();
         let work = || {
-            while let Some(count) =
-                Some(next.fetch_add(1, Ordering::Relaxed)).filter(|it| continues(*it))
-            {
-                let seed = first + count;
+            while let Some(seed) = next_seed() {
                 let verdict = (self.run)(seed, &mut Choices::random(seed));
                 tally.lock().unwrap().add(seed, verdict);
             }
         };
 
+        // The gate charges a thread's polls to the test that the thread is named after.
+        let name = thread::current().name().unwrap_or_default().to_owned();
         thread::scope(|scope| {
             for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
-                scope.spawn(work);
+                let worker = thread::Builder::new().name(name.clone());
+                worker.spawn_scoped(scope, work).unwrap();
             }
         });
-        tally.into_inner().unwrap()
+        tally.into_inner().unwrap().report(self);
     }
 
     /// Shrinks the input of a seed that breaks `promise`, and describes it and its history.
@@ -156,10 +167,10 @@ impl<P: Sentence, E: Sentence> Tally<P, E> {
     }
 
     /// Prints the totals, and fails with a shrunk program for each promise that was broken.
-    fn report(mut self, search: &Search<P, E>, first: u64) {
+    fn report(mut self, search: &Search<P, E>) {
         let (histories, calls) = (self.histories, self.calls);
         let share = 100 * self.starts.values().sum::<usize>() / calls.max(1);
-        println!("{histories} histories from seed {first} on, with {calls} calls");
+        println!("{histories} histories, with {calls} calls");
         println!("{share}% of the calls started their function");
         for (excuse, count) in &self.excuses {
             let share = 100.0 * f64::from(*count) / f64::from(histories);

@@ -380,6 +380,7 @@ fn compare(
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn due_times_match_the_cron_crate() {
     let months = "January February March April May June July August September October November \
                   December";
@@ -394,6 +395,7 @@ fn due_times_match_the_cron_crate() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn due_times_match_croner() {
     let parser = CronParser::builder().sloppy_ranges(true).build();
     compare("`croner`", [&[], &WEEKDAYS], |text, after| {

@@ -18,7 +18,9 @@ use crate::sim::search::choices::Choices;
 
 const SEARCH: Search<Promise, Excuse> = Search {
     test: "sim::jobs::random::no_history",
+    gate_seeds: 60,
     fixed_seeds: 600,
+    regression_seeds: &[187, 258, 590, 97_658_027_363_125],
     describe: |_, choices| Scenario::generate(choices).to_string(),
     run: |seed, choices| world::play(seed, Scenario::generate(choices)),
 };
@@ -26,6 +28,17 @@ const SEARCH: Search<Promise, Excuse> = Search {
 #[test]
 fn no_history_of_a_job_breaks_a_promise() {
     SEARCH.check();
+}
+
+#[test]
+fn no_seed_that_has_found_a_fault_breaks_a_promise() {
+    SEARCH.check_regressions();
+}
+
+#[test]
+#[ignore = "needs much CPU time"]
+fn the_remaining_fixed_histories_break_no_promise() {
+    SEARCH.check_remaining();
 }
 
 #[test]

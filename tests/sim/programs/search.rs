@@ -10,14 +10,30 @@ use crate::sim::search::{Search, Verdict};
 
 const SEARCH: Search = Search {
     test: "sim::programs::search::no_program",
+    gate_seeds: 500,
     fixed_seeds: FIXED_SEEDS,
+    regression_seeds: &[
+        637,
+        1_933,
+        3_121,
+        50_954_591_295_653,
+        75_610_967_966_808,
+        95_621_100_497_259,
+        95_621_100_510_792,
+        95_621_100_538_854,
+        95_621_100_538_881,
+        281_108_492_581_965,
+        281_108_492_667_823,
+    ],
     describe: |seed, choices| generate::program(Theme::of(seed), choices).to_string(),
     run: |seed, choices| run(Theme::of(seed), seed, choices, None),
 };
 
 const HOT_KEY: Search = Search {
     test: "sim::programs::search::no_crowd",
+    gate_seeds: 40,
     fixed_seeds: 400,
+    regression_seeds: &[],
     describe: |seed, choices| generate::program(Theme::hot_key(seed), choices).to_string(),
     run: |seed, choices| run(Theme::hot_key(seed), seed, choices, None),
 };
@@ -40,10 +56,21 @@ fn no_crowd_on_a_hot_key_breaks_a_promise() {
     HOT_KEY.check();
 }
 
-/// In this program, a frozen process receives a grant too late, and its call then turns to a hot key.
 #[test]
-fn a_call_that_turns_to_its_hot_key_does_not_reuse_a_released_token() {
-    assert_eq!(run_seed(95_621_100_538_881, None).violation, None);
+fn no_seed_that_has_found_a_fault_breaks_a_promise() {
+    SEARCH.check_regressions();
+}
+
+#[test]
+#[ignore = "needs much CPU time"]
+fn the_remaining_fixed_programs_break_no_promise() {
+    SEARCH.check_remaining();
+}
+
+#[test]
+#[ignore = "needs much CPU time"]
+fn the_remaining_fixed_crowds_break_no_promise() {
+    HOT_KEY.check_remaining();
 }
 
 /// A combination of options tests nothing if its calls are always rejected.

@@ -46,8 +46,7 @@ pub(super) enum Theme {
     HotKey(u64),
 }
 
-/// The seeds below this one never have the theme `HotKey`. The gate runs them, and has a separate
-/// test for that theme.
+/// The seeds below this one never have the theme `HotKey`. A separate search covers that theme.
 pub(super) const FIXED_SEEDS: u64 = 5_000;
 
 impl Theme {
