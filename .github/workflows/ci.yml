@@ -24,7 +24,7 @@ jobs:
       image: rust:1-bookworm
       # Their servers keep their data in /dev/shm, and some tests create namespaces.
       options: --init --shm-size=4g --cap-add=SYS_ADMIN --security-opt=apparmor=unconfined
-    timeout-minutes: ${{ github.event_name == 'schedule' && 180 || 90 }}
+    timeout-minutes: ${{ github.event_name == 'schedule' && 240 || 90 }}
     steps:
       - uses: actions/checkout@v6
         with:
@@ -61,7 +61,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
       - run: cargo xtask plant
 
-  # The gate only runs one eighth of the late requests. The whole table needs a job of its own.
+  # The two suites only run one eighth of the late requests. The whole table needs a job of its own.
   late:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest

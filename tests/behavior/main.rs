@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use harness::admission;
+use harness::caps::{CappedServer, count_server};
 use harness::folder::Folder;
 use harness::server::Options;
 use libtest_mimic::{Arguments, Trial};
@@ -108,12 +109,8 @@ fn stores() -> Vec<Store> {
 /// tests of that setting.
 const REPLICATED: &str = "replicated";
 
-/// The stores whose servers need the most CPU time.
-const HEAVY: &[&str] = &["mysql", "etcd", "zookeeper", "kubernetes"];
-
-/// With `BEHAVIOR_SAMPLE=true`, store variants such as Sentinel and pgbouncer run only these tests,
-/// and the [`HEAVY`] stores leave all others to the long suite. Together, the tests cover every
-/// request type, an outage and a restart.
+/// With `BEHAVIOR_SAMPLE=true`, store variants such as Sentinel and pgbouncer run only these tests.
+/// Together, the tests cover every request type, an outage and a restart.
 const SAMPLE: &[&str] = &[
     "store::conformance",
     "store::declared_capabilities_match_what_the_store_supports",
@@ -378,11 +375,11 @@ impl Store {
             && (cfg!(target_os = "linux") || !name_of(test).starts_with(NEEDS_LINUX))
     }
 
-    /// Whether the gate leaves this test to the long suite.
-    fn is_long(&self, test: &Test) -> bool {
-        let is_in_sample = SAMPLE.contains(&name_of(test)) || name_of(test).starts_with("late::");
+    /// Whether this test races a real clock.
+    fn races_a_clock(&self, test: &Test) -> bool {
+        // The runtime's unit tests check the memory store's conformance on virtual time.
         test.needs.contains(&Clock)
-            || is_set("BEHAVIOR_SAMPLE") && HEAVY.contains(&self.name) && !is_in_sample
+            || self.name == "memory" && name_of(test) == "store::conformance"
     }
 
     /// Whether the store runs this test with `BEHAVIOR_SAMPLE=true`.
@@ -396,7 +393,7 @@ impl Store {
 
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
         let name = format!("{}::{}", self.name, name_of(test));
-        let is_ignored = self.is_long(test);
+        let is_ignored = self.races_a_clock(test);
 
         // Name the thread, so that a panic message shows which test it came from.
         let thread = std::thread::Builder::new().name(name.clone());
@@ -417,6 +414,15 @@ impl Store {
             "the server is missing or too old; `cargo xtask needs` installs it"
         );
         admission::admit();
+
+        // The harness only counts the test that starts a shared server.
+        match self.name {
+            "postgres" | "pgbouncer" => count_server(CappedServer::Postgres),
+            "sentinel" | "cluster" | "mysql" | "etcd" | "zookeeper" | "kubernetes" => {
+                count_server(CappedServer::Heavy);
+            }
+            _ => {}
+        }
 
         let fixture = self.fixture_for(test).await;
         let cx = Context::new(fixture, self.capabilities, self.start.clone()).await;

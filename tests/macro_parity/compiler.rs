@@ -27,10 +27,11 @@ const CRATES: &[&str] = &[
     "tracing",
 ];
 
-/// The compiler flags for locating `CRATES`. They point to the libraries that the quick test suite
-/// has already built.
-static EXTERNS: LazyLock<Vec<String>> =
-    LazyLock::new(|| harness::libraries::flags("--test macro_parity", CRATES));
+/// The compiler flags for locating `CRATES`. They point to the libraries that this program was
+/// built with.
+static EXTERNS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    harness::libraries::flags("--workspace --all-features --test macro_parity", CRATES)
+});
 
 /// A compiler with its flags.
 #[derive(Clone, Copy)]

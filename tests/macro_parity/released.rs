@@ -75,7 +75,7 @@ fn an_item_with_an_edit_excuses_no_error() {
         "#[distlock::once(key = id)]
         async fn pay(id: u8) -> Result<(), distlock::LockError> { Ok(()) }",
     );
-    assert!(unannounced_errors(&errors, &announcing("`once`")).is_empty());
+    assert_eq!(unannounced_errors(&errors, &announcing("`once`")), [""; 0]);
 
     let announced = without_edits(announcing("`once`"));
     assert_eq!(unannounced_errors(&errors, &announced).len(), 1);

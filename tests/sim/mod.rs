@@ -64,6 +64,8 @@ thread_local! {
     /// How many times the clock has been read since `advance_between_readings` was called, or
     /// `None` if it hasn't been called.
     static READINGS: Cell<Option<u64>> = const { Cell::new(None) };
+    /// How many times the current simulation has polled a task.
+    static POLLS: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Runs the simulation in `world`, with all randomness derived from `seed`.
@@ -83,6 +85,8 @@ pub(crate) fn run<F: Future>(seed: u64, world: impl FnOnce() -> F) -> F::Output 
         });
         drop(runtime);
         WORLD.set(None);
+
+        harness::caps::count("simulation-polls", POLLS.take());
         ended
     })
 }
@@ -214,6 +218,8 @@ impl Process {
     }
 
     fn take_step(&self) {
+        POLLS.set(POLLS.get() + 1);
+
         let mut steps_left = self.steps_left.lock().unwrap();
         *steps_left = steps_left.saturating_sub(1);
         if *steps_left == 0 {

@@ -5,14 +5,11 @@ use std::hash::{BuildHasher, RandomState};
 
 use crate::command::{built, relative};
 use crate::needs::{self, STORES};
-use crate::programs::{self, test_selection};
-use crate::programs::{ALL_FEATURES, DEFAULT_FEATURES};
+use crate::programs::{self, ALL_FEATURES, test_selection};
 use crate::run::Run;
 use crate::suites::Suite::{Gate, Long};
 use crate::tiers::{self, Behavior};
-use crate::{
-    lints, long, newest, oldest, plant, promises, releases, robustness, skips, versions, windows,
-};
+use crate::{lints, long, newest, oldest, plant, releases, robustness, skips, versions, windows};
 
 type Part = fn(&Run);
 
@@ -48,6 +45,11 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("faulty-stores", faulty_stores),
     ("plant", |run| plant::all(run, "")),
 ];
+
+/// The command for long searches of the simulation. Optimizing the runtime takes minutes, so it
+/// doesn't pay in the suites. Unlike `--release`, this keeps the debug assertions.
+const OPTIMIZED: &str = "cargo test --package distlock-runtime --all-features --lib \
+    --config profile.dev.package.distlock-runtime.opt-level=1";
 
 /// `full` runs Clippy with each of these features enabled on its own.
 const FEATURES: &[&str] = &[
@@ -88,8 +90,6 @@ pub(crate) fn part(name: &str) -> Result<Part, String> {
 /// Runs the gate and the long suite, with the whole behaviour suite on every topology.
 fn whole_suite(run: &Run) {
     lints::all(run);
-    tiers::quick(run);
-    promises::all(run);
     tiers::stores(run, Behavior::Whole);
     skips::check_gate(run);
     long::all(run, Behavior::Whole);
@@ -181,7 +181,7 @@ fn clients(run: &Run) {
 /// they need (llvm-cov or rust-analyzer).
 fn with_tool(run: &Run, module: &str) {
     if needs::provide(run, &[module]) {
-        let line = format!("{DEFAULT_FEATURES} --test macro_parity -- --ignored {module}::");
+        let line = format!("{ALL_FEATURES} --test macro_parity -- --ignored {module}::");
         test_selection(run, module, &line);
     }
 }
@@ -325,17 +325,17 @@ fn simulation(run: &Run) {
     test_selection(
         run,
         "generated programs",
-        &format!("SIM_COUNT=50000 {ALL_FEATURES} --lib -- sim::programs::search::no_program"),
+        &format!("SIM_COUNT=50000 {OPTIMIZED} -- sim::programs::search::no_program"),
     );
     test_selection(
         run,
         "generated jobs",
-        &format!("SIM_COUNT=10000 {ALL_FEATURES} --lib -- sim::jobs::random::no_history"),
+        &format!("SIM_COUNT=10000 {OPTIMIZED} -- sim::jobs::random::no_history"),
     );
     test_selection(
         run,
         "ten years of a job",
-        &format!("SIM_COUNT=10 {ALL_FEATURES} --lib -- sim::jobs::five_replicas"),
+        &format!("SIM_COUNT=10 {OPTIMIZED} -- sim::jobs::five_replicas"),
     );
 }
 
@@ -344,16 +344,12 @@ pub(crate) fn new_seeds(run: &Run) {
     test_selection(
         run,
         "generated programs with new seeds",
-        &format!(
-            "SIM_SECONDS=600 {ALL_FEATURES} --lib -- sim::programs::search::no_program --show-output"
-        ),
+        &format!("SIM_SECONDS=600 {OPTIMIZED} -- sim::programs::search::no_program --show-output"),
     );
     test_selection(
         run,
         "generated jobs with new seeds",
-        &format!(
-            "SIM_SECONDS=300 {ALL_FEATURES} --lib -- sim::jobs::random::no_history --show-output"
-        ),
+        &format!("SIM_SECONDS=300 {OPTIMIZED} -- sim::jobs::random::no_history --show-output"),
     );
     if robustness::build(run) {
         // Choose the seed here, so that it appears in the command for reproducing a failure.

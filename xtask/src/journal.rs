@@ -23,12 +23,8 @@ pub(crate) struct Tested {
     pub(crate) target: String,
     pub(crate) passed: Vec<String>,
     pub(crate) failed: Vec<String>,
-    /// The tests that were filtered out or ignored.
+    /// The tests of the current suite that were filtered out, which another step has to run.
     pub(crate) left_out: Vec<String>,
-    /// The tests that were left to the other suite, which is either the gate or the long suite.
-    pub(crate) deferred: Vec<String>,
-    /// The files that were compiled into the test program.
-    pub(crate) sources: Vec<String>,
 }
 
 impl Tested {
@@ -67,16 +63,10 @@ pub(crate) fn append(path: &Path, steps: &[Step]) -> Result<(), String> {
 }
 
 fn encode(step: &Step) -> Value {
-    let tested = step.tested.iter().map(|it| {
-        json!([
-            it.target,
-            it.passed,
-            it.failed,
-            it.left_out,
-            it.deferred,
-            it.sources
-        ])
-    });
+    let tested = step
+        .tested
+        .iter()
+        .map(|it| json!([it.target, it.passed, it.failed, it.left_out]));
     json!([
         step.name,
         step.seconds,
@@ -87,17 +77,14 @@ fn encode(step: &Step) -> Value {
 
 fn decode(line: &str) -> serde_json::Result<Step> {
     let (name, seconds, repeats, tested): (_, _, _, Vec<_>) = serde_json::from_str(line)?;
-    let tested =
-        tested.into_iter().map(
-            |(target, passed, failed, left_out, deferred, sources)| Tested {
-                target,
-                passed,
-                failed,
-                left_out,
-                deferred,
-                sources,
-            },
-        );
+    let tested = tested
+        .into_iter()
+        .map(|(target, passed, failed, left_out)| Tested {
+            target,
+            passed,
+            failed,
+            left_out,
+        });
     Ok(Step {
         name,
         seconds,
@@ -117,8 +104,6 @@ fn a_journal_entry_survives_a_json_round_trip() -> serde_json::Result<()> {
             passed: vec!["a".into()],
             failed: vec!["b".into()],
             left_out: vec!["c".into()],
-            deferred: vec!["d".into()],
-            sources: vec!["other.rs".into()],
         }],
     };
     assert_eq!(decode(&encode(&step).to_string())?, step);

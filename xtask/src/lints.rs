@@ -1,6 +1,5 @@
 //! The checks that don't run any tests, ordered from cheapest to most expensive.
 
-use crate::book;
 use crate::needs::{self, tool};
 use crate::run::Run;
 
@@ -44,8 +43,6 @@ pub(crate) fn all(run: &Run) {
         "Clippy without default features",
         "cargo clippy --package distlock --no-default-features -- --deny warnings",
     );
-
-    book::build(run);
 }
 
 pub(crate) fn formatting(run: &Run) {

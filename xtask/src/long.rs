@@ -7,17 +7,23 @@ use crate::needs::{self, STORES};
 use crate::programs::{self, ALL_FEATURES, Program};
 use crate::robustness::{self, FIXED_SEED};
 use crate::run::Run;
-use crate::skips;
 use crate::suites::Suite;
 use crate::tiers::{self, Behavior};
+use crate::{book, promises, skips};
 
 /// The part for the tests that aren't about one store, such as those of the command, the recipes
 /// and the example services.
 const REST: &str = "rest";
 
-/// The parts in the order in which they run. Each has the words that identify its store in the
-/// names of the behavior tests, the API tests and the table of safe setups.
+const SIMULATION: &str = "simulation";
+
+/// The programs whose tests are divided among the parts. All other programs belong to [`REST`].
+const DIVIDED: &[&str] = &["behavior", "distlock_runtime", "it", "setups"];
+
+/// The parts that use the build with all features, in the order in which they run. Each has the
+/// words that identify it in the name of a test.
 const PARTS: &[(&str, &[&str])] = &[
+    (SIMULATION, &["sim"]),
     ("file", &["file"]),
     ("postgres", &["postgres", "pgbouncer"]),
     ("mysql", &["mysql"]),
@@ -39,11 +45,21 @@ const PARTS: &[(&str, &[&str])] = &[
     (REST, &[]),
 ];
 
+type Check = fn(&Run);
+
+/// The parts that have their own builds.
+const CHECKS: &[(&str, Check)] = &[
+    ("defaults", |run| drop(tiers::quick(run))),
+    ("promises", |run| {
+        promises::all(run);
+        book::build(run);
+    }),
+];
+
 /// Runs all parts, and checks that no test of the long suite was left out.
 pub(crate) fn all(run: &Run, behavior: Behavior) {
-    let earlier = run.tested().len();
-    test(run, &names(), behavior);
-    skips::check_long_suite(run, &run.tested().split_off(earlier));
+    run_parts(run, &names(), behavior);
+    skips::check_left_out(run);
 }
 
 pub(crate) fn some(run: &Run, parts: &[&str]) -> Result<(), String> {
@@ -52,12 +68,25 @@ pub(crate) fn some(run: &Run, parts: &[&str]) -> Result<(), String> {
         return Err(format!("unknown part `{unknown}`; there are {known}"));
     }
 
-    test(run, parts, Behavior::Sample);
+    run_parts(run, parts, Behavior::Sample);
     Ok(())
 }
 
 fn names() -> Vec<&'static str> {
-    PARTS.iter().map(|(name, _)| *name).collect()
+    let tests = PARTS.iter().map(|(name, _)| *name);
+    tests.chain(CHECKS.iter().map(|(name, _)| *name)).collect()
+}
+
+fn run_parts(run: &Run, parts: &[&str], behavior: Behavior) {
+    let mut tests = parts.to_vec();
+    tests.retain(|part| PARTS.iter().any(|(name, _)| name == part));
+    if !tests.is_empty() {
+        test(run, &tests, behavior);
+    }
+
+    for (_, check) in CHECKS.iter().filter(|(name, _)| parts.contains(name)) {
+        check(run);
+    }
 }
 
 fn test(run: &Run, parts: &[&str], behavior: Behavior) {
@@ -65,19 +94,22 @@ fn test(run: &Run, parts: &[&str], behavior: Behavior) {
         return;
     }
     let cargo_test = format!("{} {ALL_FEATURES}", behavior.variable());
-    let Some(programs) = programs::build(run, "long", &cargo_test, tiers::ALL_TARGETS) else {
+    let targets = "--bins --examples --tests";
+    let Some(mut programs) = programs::build(run, "long", &cargo_test, targets) else {
         return;
     };
+    programs.extend(tiers::build_interleavings(run));
+    skips::check_programs(run, &programs);
 
     let has_server = tiers::servers_for(STORES);
     for part in parts {
-        let is_split = |program: &&Program| ["behavior", "it", "setups"].contains(&&*program.name);
-        let programs = programs.iter().filter(|it| is_split(it) || *part == REST);
+        let is_divided = |program: &Program| DIVIDED.contains(&&*program.name);
+        let programs = programs.iter().filter(|it| is_divided(it) || *part == REST);
         let programs = programs.map(|program| program.in_tier(&format!("long {part}")));
 
         tiers::in_phases(programs.collect(), |program| {
             program.test(run, &[Suite::Long], |test| {
-                has_server(test) && (!is_split(&program) || part_of(test) == *part)
+                has_server(test) && (!is_divided(program) || part_of(test) == *part)
             });
         });
         random_faults(run, part);
@@ -96,7 +128,7 @@ fn part_of(test: &str) -> &'static str {
 
 fn random_faults(run: &Run, part: &str) {
     match part {
-        REST => {}
+        SIMULATION | REST => {}
         "redis" => {
             robustness::test(
                 run,
@@ -118,6 +150,7 @@ fn a_test_belongs_to_the_store_that_its_module_or_its_name_mentions() {
         ("pgbouncer::loss::a_lock_is_lost", "postgres"),
         ("stores::redis::tls::a_certificate_file_is_read", "redis"),
         ("http::table::requests_behave_on_postgres", "postgres"),
+        ("sim::scenarios::a_file_is_locked", SIMULATION),
         ("memory::loss::a_lock_is_lost", REST),
     ] {
         assert_eq!(part_of(test), part, "{test}");

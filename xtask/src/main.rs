@@ -9,6 +9,7 @@ mod promises;
 mod weight;
 mod robustness;
 mod skips;
+mod caps;
 
 mod full;
 mod oldest;
@@ -27,8 +28,11 @@ mod journal;
 mod command;
 mod files;
 mod copy;
+mod cross;
 mod needs;
 mod debian;
+#[cfg(test)]
+mod documented;
 
 use std::process::ExitCode;
 
@@ -42,18 +46,20 @@ Usage: cargo xtask <command>
 
   check     before a commit: formatting, Clippy, and the quick tests that need no server
   test      the quick tier: the default features, on memory, files and, if it is available, one Redis
-  test all  lints, other systems, the released API, and the gate's tests with all features
-  test lints, test promises, test stores
-            the three parts of that
+  test all  the lints, and the gate's tests with all features
+  test lints, test stores
+            the two parts of that
   test <store>
             the tests and random faults of memory, file, redis, postgres, mysql (on MariaDB), etcd, zookeeper or kubernetes
+  test promises
+            the released API, the builds for Windows and macOS, and the weight
   test weight
             the runtime's lines of LLVM IR against their budget, which is a part of `test promises`
   test windows
             builds for Windows, and runs the quickstart and the portable tests under Wine, on files and Redis
-  long      the long suite: the tests that race a clock, the tests on many servers, and random faults
+  long      the long suite: the tests and checks that the gate leaves out, and random faults
   long <part>..
-            some parts of that: file, redis, postgres, mysql, etcd, zookeeper, kubernetes or rest
+            some parts of that: simulation, file, redis, postgres, mysql, etcd, zookeeper, kubernetes, rest, defaults or promises
   new-seeds the simulation and the random faults on every store, with new seeds
   full      all of these, the whole behaviour suite on every topology, and all slow checks
   full <part>..
@@ -74,7 +80,7 @@ Usage: cargo xtask <command>
   compare --only charts
             draws the charts in docs/pictures from the tables in docs/benchmarks.md
   book      builds the manual and the API reference into target/book, and checks their links
-  report    ends .ci/run: looks for tests that it has left out, and sums up the steps in its journal
+  report    ends .ci/run: looks for tests that it has left out, checks its caps, and sums up the steps in its journal
   needs     only installs the servers
   help      this text
 
@@ -143,6 +149,7 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
         }
         ["report"] => {
             skips::check_gate(run);
+            caps::check(run);
             return Ok(run.summarize());
         }
         _ => {
@@ -159,13 +166,12 @@ fn test(run: &Run, tier: &[&str]) -> Result<(), String> {
     match tier {
         ["all"] => {
             lints::all(run);
-            promises::all(run);
             tiers::stores(run, Behavior::Sample);
             skips::check_gate(run);
         }
-        ["lints"] | ["all", "lints"] => lints::all(run),
-        ["promises"] | ["all", "promises"] => promises::all(run),
-        ["stores"] | ["all", "stores"] => tiers::stores(run, Behavior::Sample),
+        ["lints"] => lints::all(run),
+        ["promises"] => promises::all(run),
+        ["stores"] => tiers::stores(run, Behavior::Sample),
         ["weight"] => weight::check_budget(run),
         ["windows"] => windows::test(run),
         ["memory"] => tiers::memory(run),

@@ -21,8 +21,7 @@ pub(crate) const STORES: &[&str] = &[
 /// The oldest major version of Redis that the tests support. The harness enforces the same minimum.
 pub(crate) const MIN_REDIS_VERSION: u32 = 7;
 
-/// The Rust version for Windows and macOS, which is the newest that conda-forge has. It is older than
-/// our `rust-version`, so the libraries and the command can't use anything that it lacks.
+/// The Rust version for Windows and macOS, which is the newest that conda-forge has. See `cross.rs`.
 pub(crate) const CROSS_RUST: &str = "1.96";
 
 /// The mdBook version that the settings and scripts in `xtask/book` are written for.

@@ -2,9 +2,9 @@
 //!
 //! `cargo test` would run the programs sequentially, which leaves the CPU idle because the last few
 //! tests of each program mostly sleep. To avoid that, we only use Cargo to build the programs, and
-//! run them ourselves.
+//! run them ourselves. nextest would start a process for each test, so tests could no longer share a
+//! server, and the quick tier would need more than Rust.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -16,7 +16,7 @@ use crate::journal::{Tested, doc_target};
 use crate::run::Run;
 use crate::suites::{self, Suite};
 
-/// The two configurations that CI builds. Any other choice of packages or features needs an
+/// The two configurations that the suites build. Any other choice of packages or features needs an
 /// additional build.
 pub(crate) const DEFAULT_FEATURES: &str = "cargo test";
 pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
@@ -31,11 +31,10 @@ pub(crate) struct Program {
     /// Whether these are the unit tests of a library or a binary.
     pub(crate) is_unit: bool,
     /// The target's root file, relative to the repository's root.
-    source: String,
+    pub(crate) source: String,
+    /// Cargo's argument for this target, such as `--test it`.
+    selection: String,
     tier: String,
-    /// Whether the gate and the long suite both have this build, so that each can leave tests to
-    /// the other.
-    is_in_both_suites: bool,
     package_folder: PathBuf,
     executable: PathBuf,
     variables: Vec<(String, String)>,
@@ -53,17 +52,19 @@ pub(crate) fn build(
     cargo_test: &str,
     targets: &str,
 ) -> Option<Vec<Program>> {
-    // Use `cargo build` rather than `cargo test --no-run`, so that we also get the binaries and
-    // examples that later steps run.
-    let line = format!(
-        "{} {targets}",
-        cargo_test.replace("cargo test", "cargo build")
-    );
+    // `cargo build` also builds the binaries and examples that later steps run, but only `cargo test`
+    // can select the libraries' unit tests.
+    let line = if targets.contains("--lib") {
+        format!("{cargo_test} --no-run {targets}")
+    } else {
+        let cargo_build = cargo_test.replace("cargo test", "cargo build");
+        format!("{cargo_build} --keep-going {targets}")
+    };
 
     let mut programs = Vec::new();
     run.step(&format!("{tier}: build"), &line, || {
         let mut build = command(&line);
-        build.args(["--keep-going", "--message-format=json-render-diagnostics"]);
+        build.arg("--message-format=json-render-diagnostics");
         let (is_built, messages) = captured(build.stderr(Stdio::inherit()))?;
 
         let messages = messages.lines().flat_map(serde_json::from_str::<Value>);
@@ -139,22 +140,19 @@ impl Program {
             is_unit: !matches!(kind, "test" | "example"),
             source: relative(Path::new(text("/target/src_path")?)),
             tier: tier.to_owned(),
-            is_in_both_suites: cargo_test.ends_with(ALL_FEATURES),
             package_folder: Path::new(text("/manifest_path")?).parent()?.to_owned(),
             executable: text("/executable")?.into(),
             variables: variables
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .collect(),
             repeat: format!("{cargo_test} {selection}"),
+            selection,
         })
     }
 
-    /// Returns the names of this target's tests that already ran in an earlier step, whether they
-    /// passed or failed.
-    pub(crate) fn done(&self, run: &Run) -> BTreeSet<String> {
-        let tested = run.tested();
-        let ours = tested.iter().filter(|tested| tested.target == self.source);
-        ours.flat_map(Tested::names).cloned().collect()
+    /// Returns whether an earlier step has run this program, whether its tests passed or failed.
+    pub(crate) fn has_run(&self, run: &Run) -> bool {
+        run.tested().iter().any(|it| it.target == self.source)
     }
 
     /// Returns this program with another prefix for the names of its steps.
@@ -170,8 +168,7 @@ impl Program {
     pub(crate) fn test(&self, run: &Run, suites: &[Suite], is_wanted: impl Fn(&str) -> bool) {
         let name = format!("{}: {}", self.tier, self.source);
         run.detailed_step(&name, &self.repeat, |step| {
-            let (wanted, others) = self.select(suites, is_wanted)?;
-            let (has_passed, output, tested) = self.execute(&name, wanted, others)?;
+            let (has_passed, output, tested) = self.execute(&name, suites, is_wanted)?;
             if tested.failed.len() <= MAX_REPEATS {
                 let repeat = |name| format!("{} -- --include-ignored --exact {name}", self.repeat);
                 step.repeats.extend(tested.failed.iter().map(repeat));
@@ -190,47 +187,44 @@ impl Program {
         });
     }
 
-    /// Returns the tests to run, and a record of all other tests.
-    fn select(
-        &self,
-        suites: &[Suite],
-        is_wanted: impl Fn(&str) -> bool,
-    ) -> Result<(Vec<String>, Tested), String> {
+    /// Returns each test's name and suite.
+    pub(crate) fn tests(&self) -> Result<Vec<(String, Suite)>, String> {
         let ignored = self.list(&["--ignored"])?;
-        let mut wanted = Vec::new();
-        let mut others = Tested {
-            target: self.source.clone(),
-            sources: self.sources()?,
-            ..Tested::default()
+        let with_suite = |name: String| {
+            let suite = suites::of(
+                &self.selection,
+                &self.source,
+                &name,
+                ignored.contains(&name),
+            );
+            (name, suite)
         };
-
-        for name in self.list(&[])? {
-            let suite = suites::of(&self.source, &name, ignored.contains(&name));
-            if suites.contains(&suite) && is_wanted(&name) {
-                wanted.push(name);
-            } else if !suites.contains(&suite) && suite != Suite::Full && self.is_in_both_suites {
-                others.deferred.push(name);
-            } else {
-                others.left_out.push(name);
-            }
-        }
-        Ok((wanted, others))
+        Ok(self.list(&[])?.into_iter().map(with_suite).collect())
     }
 
-    /// Runs the `wanted` tests. Returns whether they all passed, their output, and `others`
-    /// together with the result of each test.
+    /// Runs the selected tests. Returns whether they all passed, their output and their results.
     fn execute(
         &self,
         step: &str,
-        wanted: Vec<String>,
-        others: Tested,
+        suites: &[Suite],
+        is_wanted: impl Fn(&str) -> bool,
     ) -> Result<(bool, String, Tested), String> {
-        // Select the tests by skipping all others, because the behaviour suite accepts only one
-        // filter but any number of `--skip` arguments.
         let mut command = self.command();
         command.args(["--color", "never", "--include-ignored", "--exact"]);
-        for name in others.left_out.iter().chain(&others.deferred) {
-            command.args(["--skip", name]);
+
+        // Select the tests by skipping all others, because the behaviour suite accepts only one
+        // filter but any number of `--skip` arguments.
+        let (mut wanted, mut left_out) = (Vec::new(), Vec::new());
+        for (name, suite) in self.tests()? {
+            if suites.contains(&suite) && is_wanted(&name) {
+                wanted.push(name);
+                continue;
+            }
+
+            command.args(["--skip", &name]);
+            if suites.contains(&suite) {
+                left_out.push(name);
+            }
         }
         let (is_success, output) = logged(&mut command, step)?;
 
@@ -244,15 +238,16 @@ impl Program {
         // which output from a test's child process may have garbled.
         let passed = if has_passed { wanted } else { passed };
         let tested = Tested {
+            target: self.source.clone(),
             passed,
             failed,
-            ..others
+            left_out,
         };
         Ok((has_passed, output, tested))
     }
 
     /// Returns the names of the tests that `flags` select.
-    pub(crate) fn list(&self, flags: &[&str]) -> Result<Vec<String>, String> {
+    fn list(&self, flags: &[&str]) -> Result<Vec<String>, String> {
         let (is_listed, output) = captured(
             self.command()
                 .args(["--list", "--format", "terse"])
@@ -278,7 +273,7 @@ impl Program {
 
     /// Returns this program's source files. They are listed in the compiler's dep-info file, which
     /// has a `<path>:` line for each one.
-    fn sources(&self) -> Result<Vec<String>, String> {
+    pub(crate) fn sources(&self) -> Result<Vec<String>, String> {
         let path = self.executable.with_extension("d");
         let text = fs::read_to_string(&path).map_err(|why| format!("{}: {why}", path.display()))?;
         let files = text.lines().filter_map(|line| line.strip_suffix(':'));

@@ -11,12 +11,10 @@ use std::process::Command;
 
 use self::changelog::Announced;
 pub(crate) use self::changelog::RELEASED;
-use crate::command::{BUILD_DIR, ROOT, TARGET, captured, program, quietly, succeed};
+use crate::command::{BUILD_DIR, ROOT, TARGET, captured, quietly, succeed};
 use crate::needs::{self, CROSS_RUST};
-use crate::programs::DEFAULT_FEATURES;
 use crate::run::Run;
-use crate::suites::Suite;
-use crate::{programs, weight};
+use crate::{cross, weight};
 
 const CHECK: &str =
     "check --ignore-rust-version --package distlock --package distlock-cli --all-features";
@@ -51,10 +49,6 @@ pub(crate) fn all(run: &Run) {
             });
         }
 
-        let programs = programs::build(run, "macros", DEFAULT_FEATURES, "--test macro_parity");
-        for program in programs.iter().flatten() {
-            program.test(run, &[Suite::Gate], |_| true);
-        }
         weight::check_budget(run);
     });
 }
@@ -132,12 +126,8 @@ fn describe(workspace: &Path, to: &Path) -> Result<(), String> {
 
 /// Runs the Cargo of [`CROSS_RUST`], with a separate build folder.
 fn cross_cargo(workspace: &Path, arguments: &str) -> Result<(), String> {
-    let programs = needs::prefix("rust", CROSS_RUST).join("bin");
-    let mut cargo = program(programs.join("cargo"));
-    cargo
-        .args(arguments.split_whitespace())
-        .arg("--locked")
-        .current_dir(workspace);
+    let mut cargo = cross::cargo(arguments, &build_folder());
+    cargo.current_dir(workspace).env("CARGO_INCREMENTAL", "0");
     for target in ["x86_64-unknown-linux-gnu", WINDOWS, MACOS] {
         cargo.args(
             WITHOUT_C
@@ -145,27 +135,12 @@ fn cross_cargo(workspace: &Path, arguments: &str) -> Result<(), String> {
                 .map(|script| format!("--config=target.{target}.{script}")),
         );
     }
-    cargo
-        .env("RUSTC", programs.join("rustc"))
-        .env("RUSTDOC", programs.join("rustdoc"));
-    cargo
-        .env("CARGO_TARGET_DIR", build_folder())
-        .env_remove(BUILD_DIR)
-        .env("CARGO_INCREMENTAL", "0");
-    // Set the linker explicitly, because conda-forge's build of Rust defaults to conda's linker.
-    cargo.env(
-        format!(
-            "CARGO_TARGET_{}_UNKNOWN_LINUX_GNU_LINKER",
-            std::env::consts::ARCH.to_uppercase()
-        ),
-        "cc",
-    );
+
     // Allow unstable features, because rustdoc's JSON output is still unstable.
     cargo.env("RUSTC_BOOTSTRAP", "distlock,distlock_runtime");
-    cargo.env(
-        "RUSTDOCFLAGS",
-        "-Zunstable-options --output-format=json --document-private-items --document-hidden-items",
-    );
+    let json =
+        "-Zunstable-options --output-format=json --document-private-items --document-hidden-items";
+    cargo.env("RUSTDOCFLAGS", format!("{json} {}", cross::NEWER_FEATURES));
     quietly(&mut cargo)
 }
 

@@ -1,13 +1,12 @@
-//! Finds the tests that a run has silently skipped, by checking three rules:
+//! Finds the tests that would be skipped silently, by checking three rules:
 //!
-//! 1. Every test target in every manifest must have a test that ran, or that is in the long suite.
-//! 2. Every file that contains a test must be compiled into a program that ran. This catches files
-//!    that no manifest or `mod` refers to, and files behind a feature that no build enables.
-//! 3. A test that was filtered out or ignored in one step must have run in another step, unless it
-//!    is in the other suite.
+//! 1. Every test target in every manifest must have a test in one of the two suites.
+//! 2. Every file that contains a test must be compiled into such a target. This catches files that
+//!    no manifest or `mod` refers to, and files behind a feature that no build enables.
+//! 3. A suite must have run each of its tests, in whichever step.
 //!
-//! The gate checks all three rules, and the long suite checks the third. Together, they prove that
-//! each test runs in one of the two. [`EXCEPTIONS`] lists the tests that both skip on purpose.
+//! The first two rules need every program, so the long suite checks them after its build. Each suite
+//! checks the third rule when it ends. [`EXCEPTIONS`] lists the tests that both skip on purpose.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,7 +17,9 @@ use serde_json::Value;
 use crate::command::{ROOT, output_of, relative};
 use crate::journal::{Tested, doc_target};
 use crate::plant;
+use crate::programs::Program;
 use crate::run::Run;
+use crate::suites::Suite;
 
 pub(crate) struct Exception {
     /// A path prefix, or `<root file of the target> <name of the test>`.
@@ -128,32 +129,62 @@ pub(crate) fn check_gate(run: &Run) {
         )
     });
 
-    run.step("no silent skip", ".ci/run", || {
-        let problems = problems(&Expected::find()?, &run.tested(), EXCEPTIONS);
-        none_of(
-            problems,
-            "Run these tests in CI, or give the reason and their tier in xtask/src/skips.rs. \
-             A target without any tests needs `test = false` or `doctest = false`.",
-        )?;
-
-        for Exception { path, reason, tier } in EXCEPTIONS {
-            println!("NOTE left to `cargo xtask {tier}`, because {reason}: {path}");
+    run.step("the gate runs all doc tests", ".ci/run", || {
+        let mut missing = Expected::find()?.doc_tests;
+        for tested in run.tested().iter().filter(|it| it.names().next().is_some()) {
+            missing.remove(&tested.target);
         }
-        let deferred: usize = run.tested().iter().map(|it| it.deferred.len()).sum();
-        println!("NOTE left to `cargo xtask long`: {deferred} tests");
-        Ok(())
+        none_of(
+            missing.into_iter().collect(),
+            "A library without any doc tests needs `doctest = false`.",
+        )
+    });
+
+    check_left_out(run);
+}
+
+/// Checks that each test that one step has filtered out has run in another step.
+pub(crate) fn check_left_out(run: &Run) {
+    run.step("no silent skip", &run.invocation, || {
+        let skipped = left_out_everywhere(&run.tested());
+        none_of(
+            skipped.into_iter().collect(),
+            "No step has run these tests.",
+        )
     });
 }
 
-/// Checks that the long suite ran every test that the gate leaves to it. `tested` has the results
-/// of the long suite alone.
-pub(crate) fn check_long_suite(run: &Run, tested: &[Tested]) {
-    run.step("no silent skip in the long suite", &run.invocation, || {
-        let mut skipped = left_out_everywhere(tested);
-        skipped.retain(|name| !EXCEPTIONS.iter().any(|it| name.starts_with(it.path)));
+/// Checks that `programs` contain every test in the repository, and prints the size of each suite.
+pub(crate) fn check_programs(run: &Run, programs: &[Program]) {
+    run.step("every test is in a suite", &run.invocation, || {
+        let Expected { mut paths, .. } = Expected::find()?;
+        let mut suites = Vec::new();
+        for program in programs {
+            let tests = program.tests()?;
+            if tests.iter().any(|(_, suite)| *suite != Suite::Full) {
+                let sources = program.sources()?;
+                paths.retain(|path| !sources.contains(path));
+            }
+
+            for (test, suite) in tests {
+                if suite == Suite::Full {
+                    paths.insert(format!("{} {test}", program.source));
+                }
+                suites.push(suite);
+            }
+        }
+
+        for suite in [Suite::Gate, Suite::Long, Suite::Full] {
+            let count = suites.iter().filter(|it| **it == suite).count();
+            println!("NOTE {suite:?}: {count} tests");
+        }
+        for Exception { path, reason, tier } in EXCEPTIONS {
+            println!("NOTE left to `cargo xtask {tier}`, because {reason}: {path}");
+        }
         none_of(
-            skipped.into_iter().collect(),
-            "No part of the long suite has run these tests.",
+            problems(paths, EXCEPTIONS),
+            "Add these tests to a suite, or give the reason and their tier in xtask/src/skips.rs. \
+             A target without any tests needs `test = false`.",
         )
     });
 }
@@ -165,11 +196,12 @@ fn none_of(problems: Vec<String>, advice: &str) -> Result<(), String> {
     Err([problems, vec![advice.to_owned()]].concat().join("\n"))
 }
 
-/// All test targets in the repository, and all source files that contain tests.
+/// Everything in the repository that has tests.
 #[derive(Default)]
 struct Expected {
-    targets: BTreeSet<String>,
-    files: BTreeSet<String>,
+    /// The root file of each test target, and all other files that contain tests.
+    paths: BTreeSet<String>,
+    doc_tests: BTreeSet<String>,
 }
 
 impl Expected {
@@ -185,38 +217,38 @@ impl Expected {
             .filter(|file| Path::new(ROOT).join(file).exists())
         {
             if file.ends_with("Cargo.toml") {
-                expected.targets.extend(test_targets(file)?);
+                expected.add_targets(file)?;
             } else if has_tests(file)? {
-                expected.files.insert(file.to_owned());
+                expected.paths.insert(file.to_owned());
             }
         }
         Ok(expected)
     }
-}
 
-/// Returns the test targets in the workspace that `manifest` belongs to.
-fn test_targets(manifest: &str) -> Result<Vec<String>, String> {
-    let line = format!("cargo metadata --no-deps --format-version 1 --manifest-path {manifest}");
-    let metadata: Value =
-        serde_json::from_str(&output_of(&line)?).map_err(|why| format!("{line}: {why}"))?;
+    /// Adds the test targets in the workspace that `manifest` belongs to.
+    fn add_targets(&mut self, manifest: &str) -> Result<(), String> {
+        let line =
+            format!("cargo metadata --no-deps --format-version 1 --manifest-path {manifest}");
+        let metadata: Value =
+            serde_json::from_str(&output_of(&line)?).map_err(|why| format!("{line}: {why}"))?;
 
-    let mut found = Vec::new();
-    for target in items(&metadata, "packages").flat_map(|package| items(package, "targets")) {
-        let text = |key| {
-            target[key]
-                .as_str()
-                .ok_or(format!("{line}: a target has no `{key}`"))
-        };
-        // Include integration tests that have `test = false`, because that setting only stops them
-        // from running by default.
-        if target["test"] == true || items(target, "kind").any(|kind| kind == "test") {
-            found.push(relative(Path::new(text("src_path")?)));
+        for target in items(&metadata, "packages").flat_map(|package| items(package, "targets")) {
+            let text = |key| {
+                target[key]
+                    .as_str()
+                    .ok_or(format!("{line}: a target has no `{key}`"))
+            };
+            // Include integration tests that have `test = false`, because that setting only stops them
+            // from running by default.
+            if target["test"] == true || items(target, "kind").any(|kind| kind == "test") {
+                self.paths.insert(relative(Path::new(text("src_path")?)));
+            }
+            if target["doctest"] == true {
+                self.doc_tests.insert(doc_target(text("name")?));
+            }
         }
-        if target["doctest"] == true {
-            found.push(doc_target(text("name")?));
-        }
+        Ok(())
     }
-    Ok(found)
 }
 
 fn items<'a>(object: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
@@ -239,16 +271,7 @@ fn has_tests(file: &str) -> Result<bool, String> {
 
 /// Returns a message for each test, file or target that was wrongly skipped. If there are none,
 /// returns a message for each exception that is no longer needed.
-fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) -> Vec<String> {
-    let (mut targets, mut files) = (expected.targets.clone(), expected.files.clone());
-    let has_tests = |it: &&Tested| it.names().chain(&it.deferred).next().is_some();
-    for program in tested.iter().filter(has_tests) {
-        targets.remove(&program.target);
-        files.retain(|file| !program.sources.contains(file));
-    }
-    let mut skipped = &targets | &files;
-    skipped.extend(left_out_everywhere(tested));
-
+fn problems(mut skipped: BTreeSet<String>, exceptions: &[Exception]) -> Vec<String> {
     let mut stale = Vec::new();
     for Exception { path, .. } in exceptions {
         let count = skipped.len();
@@ -274,7 +297,7 @@ fn left_out_everywhere(tested: &[Tested]) -> BTreeSet<String> {
     for program in tested {
         let with_target = |test| format!("{} {test}", program.target);
         left_out.extend(program.left_out.iter().map(with_target));
-        done.extend(program.names().chain(&program.deferred).map(with_target));
+        done.extend(program.names().map(with_target));
     }
     &left_out - &done
 }
@@ -283,49 +306,22 @@ fn left_out_everywhere(tested: &[Tested]) -> BTreeSet<String> {
 mod tests {
     use super::*;
 
-    /// Simulates a test run in which one target or file was skipped, and returns the problems that
-    /// the check reports.
-    fn problems_without(lost: &str) -> Result<Vec<String>, String> {
-        let expected = Expected::find()?;
-        let has_run = |name: &&String| *name != lost;
-        let tested = expected
-            .targets
-            .iter()
-            .filter(has_run)
-            .map(|target| Tested {
-                target: target.clone(),
-                passed: vec!["a test".to_owned()],
-                failed: Vec::new(),
-                left_out: Vec::new(),
-                deferred: Vec::new(),
-                sources: expected.files.iter().filter(has_run).cloned().collect(),
-            });
-        Ok(problems(&expected, &tested.collect::<Vec<_>>(), &[]))
-    }
-
     #[test]
-    fn a_skipped_target_or_module_is_reported() -> Result<(), String> {
-        for lost in [
-            "tests/macro_parity/main.rs",
-            "tests/behavior/suite/queue.rs",
-            "the doc tests of distlock_runtime",
-        ] {
-            assert_eq!(problems_without(lost)?, [format!("{lost}: not run")]);
-        }
+    fn targets_modules_and_doc_tests_are_expected_to_run() -> Result<(), String> {
+        let Expected { paths, doc_tests } = Expected::find()?;
+        assert!(paths.contains("tests/macro_parity/main.rs"));
+        assert!(paths.contains("tests/behavior/suite/queue.rs"));
+        assert!(doc_tests.contains("the doc tests of distlock_runtime"));
         Ok(())
     }
 
     #[test]
-    fn a_test_program_that_ran_no_tests_is_reported() {
-        let expected = Expected {
-            targets: ["main.rs".to_owned()].into(),
-            ..Expected::default()
-        };
-        let tested = Tested {
-            target: "main.rs".to_owned(),
-            ..Tested::default()
-        };
-        assert_eq!(problems(&expected, &[tested], &[]), ["main.rs: not run"]);
+    fn a_skipped_file_is_reported_unless_it_has_an_exception() {
+        let skipped = ["tests/load.rs", "tests/lost.rs"].map(str::to_owned);
+        assert_eq!(
+            problems(skipped.into(), EXCEPTIONS),
+            ["tests/lost.rs: not run"]
+        );
     }
 
     #[test]
@@ -341,37 +337,15 @@ mod tests {
             step("long", ["quick", "lost"]),
         ];
         assert_eq!(
-            problems(&Expected::default(), &steps, &[]),
-            ["main.rs lost: not run"]
-        );
-    }
-
-    #[test]
-    fn a_test_that_is_left_to_the_other_suite_is_not_reported() {
-        let expected = Expected {
-            targets: ["main.rs".to_owned()].into(),
-            ..Expected::default()
-        };
-        let quick = Tested {
-            target: "main.rs".to_owned(),
-            left_out: vec!["timed".to_owned(), "lost".to_owned()],
-            ..Tested::default()
-        };
-        let stores = Tested {
-            target: "main.rs".to_owned(),
-            deferred: vec!["timed".to_owned()],
-            ..Tested::default()
-        };
-        assert_eq!(
-            problems(&expected, &[quick, stores], &[]),
-            ["main.rs lost: not run"]
+            Vec::from_iter(left_out_everywhere(&steps)),
+            ["main.rs lost"]
         );
     }
 
     #[test]
     fn an_unused_entry_in_the_exception_list_is_reported() {
         assert_eq!(
-            problems(&Expected::default(), &[], EXCEPTIONS).len(),
+            problems(BTreeSet::new(), EXCEPTIONS).len(),
             EXCEPTIONS.len()
         );
     }

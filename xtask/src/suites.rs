@@ -1,8 +1,7 @@
 //! Assigns each test to one suite.
 //!
-//! The *gate* is `.ci/run`, which every change must pass. A slow machine shouldn't fail it. The
-//! *long suite* is `cargo xtask long`. It has the tests that race a clock, and the tests that spend
-//! most of their time on starting servers.
+//! The *gate* is `.ci/run`, which every change must pass. It has to be quick, and a slow machine
+//! shouldn't fail it. The *long suite* is `cargo xtask long`, and has the other tests.
 //!
 //! Both commands select their tests with [`of`], so a test can't be in both or in neither.
 
@@ -17,61 +16,89 @@ pub(crate) enum Suite {
     Full,
 }
 
-/// The folders and files of the test programs that race a clock throughout, most of them because
-/// they run real services under faults.
-const LONG_PROGRAMS: &[&str] = &[
-    "examples/own_store.rs",
-    "tests/partitions/",
-    "tests/portable/",
-    "tests/recipes/faults/",
-    "tests/services/order_service/",
-    "tests/services/prometheus.rs",
-    "tests/services/service/",
+/// The test programs that the gate links, as Cargo's arguments. All others are in the long suite.
+pub(crate) const GATE_PROGRAMS: &[&str] = &[
+    "--lib",
+    "--bin distlock",
+    "--bin xtask",
+    "--test behavior",
+    "--test cli",
+    "--test clients",
+    "--test it",
+    "--test macro_parity",
+    "--test recipes",
 ];
 
-/// The modules of `tests/it` whose tests each start several servers, or a server that is slow to
-/// start. Many of them also depend on the stores' built-in time limits, which no test can raise.
-const LONG_MODULES: &[&str] = &[
-    "stores::coordination::",
-    "stores::mysql::",
-    "stores::postgres::primaries::",
-    "stores::redis::cluster::",
-    "stores::redis::redlock::",
-    "stores::redis::sentinel::",
+/// The modules for setups other than memory, files, a single Redis and a single PostgreSQL. Their
+/// tests start several servers, or a server that is slow to start.
+const OTHER_SETUPS: &[&str] = &[
+    "cluster",
+    "coordination",
+    "etcd",
+    "kubernetes",
+    "mysql",
+    "pgbouncer",
+    "primaries",
+    "redis8",
+    "redlock",
+    "replicated",
+    "sentinel",
+    "valkey",
+    "zookeeper",
 ];
 
-/// Returns the suite of a test. `source` is the root file of the test's program.
+/// Returns the suite of a test. `program` is Cargo's argument for the test's program, and `source`
+/// is the program's root file.
 ///
 /// A test is marked for the long suite by being ignored, so that `cargo test` skips it too.
-pub(crate) fn of(source: &str, test: &str, is_ignored: bool) -> Suite {
+pub(crate) fn of(program: &str, source: &str, test: &str, is_ignored: bool) -> Suite {
     // On other systems, a test may also be ignored because it needs Linux.
     if is_ignored && (skips::is_exception(source, test) || !cfg!(target_os = "linux")) {
         return Suite::Full;
     }
-
-    let is_in_long_module = LONG_MODULES.iter().any(|module| test.starts_with(module));
-    let is_costly = is_in_long_module && !plant::tests().any(|named| named == test);
-    let is_in_long_program = LONG_PROGRAMS.iter().any(|path| source.starts_with(path));
-    if is_ignored || is_costly || is_in_long_program {
-        Suite::Long
-    } else {
-        Suite::Gate
+    if is_ignored {
+        return Suite::Long;
     }
+
+    // The loom models have their own workspace, so the list of programs can't name them.
+    let is_linked = GATE_PROGRAMS.contains(&program) || source.starts_with("tests/interleavings/");
+    if is_linked && (!needs_other_setup(program, test) || guards_every_setup(test)) {
+        Suite::Gate
+    } else {
+        Suite::Long
+    }
+}
+
+fn needs_other_setup(program: &str, test: &str) -> bool {
+    // Unit tests start no servers, even in a store's module.
+    program.starts_with("--test ") && test.split("::").any(|it| OTHER_SETUPS.contains(&it))
+}
+
+/// Returns whether the gate runs this test whichever setup it needs.
+fn guards_every_setup(test: &str) -> bool {
+    test.ends_with("::store::conformance")
+        || test.starts_with("releases::frozen::")
+        || plant::tests().any(|named| named == test)
 }
 
 #[test]
 fn each_test_is_assigned_by_its_mark_its_program_and_its_module() {
-    const IT: &str = "tests/it/main.rs";
-    let with_fault = plant::tests().find(|test| test.starts_with("stores::coordination::"));
+    use Suite::{Full, Gate, Long};
 
-    for (source, test, is_ignored, expected) in [
-        (IT, "locking::new", false, Suite::Gate),
-        (IT, "locking::new", true, Suite::Long),
-        (IT, "stores::mysql::new", false, Suite::Long),
-        (IT, with_fault.unwrap_or_default(), false, Suite::Gate),
-        (IT, "stores::postgres::patroni::new", true, Suite::Full),
-        ("tests/partitions/main.rs", "new", false, Suite::Long),
+    let with_fault = plant::tests().find(|test| test.starts_with("stores::coordination::"));
+    for (program, test, is_ignored, expected) in [
+        ("--test it", "locking::new", false, Gate),
+        ("--test it", "locking::new", true, Long),
+        ("--test it", "stores::mysql::new", false, Long),
+        ("--test it", with_fault.unwrap_or_default(), false, Gate),
+        ("--test it", "releases::frozen::mysql::new", false, Gate),
+        ("--test it", "stores::postgres::patroni::new", true, Full),
+        ("--test behavior", "etcd::store::conformance", false, Gate),
+        ("--test behavior", "etcd::queue::new", false, Long),
+        ("--lib", "builtin::etcd::tests::new", false, Gate),
+        ("--test new", "new", false, Long),
     ] {
-        assert_eq!(of(source, test, is_ignored), expected, "{test}");
+        let suite = of(program, "tests/it/main.rs", test, is_ignored);
+        assert_eq!(suite, expected, "{program} {test}");
     }
 }

@@ -4,31 +4,28 @@
 //! tests that use servers. This order prevents a compiler or a simulation from starving the
 //! servers.
 
-mod lists;
-
-use self::lists::{DEPEND_ON_FEATURES, is_slow};
 use crate::command::built;
 use crate::lints;
 use crate::needs::{self, MIN_REDIS_VERSION, STORES};
 use crate::programs::{self, ALL_FEATURES, DEFAULT_FEATURES, Program};
 use crate::robustness::{self, FIXED_SEED, REDIS_TOPOLOGIES};
 use crate::run::{Run, two_at_a_time};
+use crate::suites::GATE_PROGRAMS;
 use crate::suites::Suite::{Gate, Long};
 
-/// The targets that the gate and the long suite build with all features.
-pub(crate) const ALL_TARGETS: &str = "--bins --examples --tests";
+/// If this variable is `true`, the quick tier uses the build and the servers of `test stores`.
+const WITH_ALL_FEATURES: &str = "XTASK_ALL_FEATURES";
 
 /// The integration test programs that the quick tier runs in addition to the unit tests.
 const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "recipes"];
 
 const LEFT_OUT: &str = "\
 This was the quick tier, and its whole output is in target/logs. It left out:
-  doc tests and the slowest tests                                                       cargo test
+  doc tests                                                                             cargo test --doc
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
   the tests of the Redis client itself, and random faults                               cargo xtask test redis
-  the command, the macros' shapes and messages, lints, other systems
-  and released programs                                                                 cargo xtask test all
-  the tests that race a clock, the example services, and recipes under faults           cargo xtask long";
+  the command, the macros' shapes and messages, lints and released programs             cargo xtask test all
+  long simulations, the tests that race a clock, the example services, other systems    cargo xtask long";
 
 /// The tests that need servers from conda-forge. Each entry is a store, a test module in the `it`
 /// program, and the names of the servers.
@@ -61,8 +58,14 @@ pub(crate) fn check(run: &Run) {
 }
 
 /// Tests the default workspace members, without the features that need additional servers. Returns
-/// a description of what was left out, or `None` if no tests could run.
+/// a description of what was left out, or `None` if there is nothing to report.
 pub(crate) fn quick(run: &Run) -> Option<String> {
+    if std::env::var(WITH_ALL_FEATURES).is_ok_and(|value| value == "true") {
+        let programs = build_gate(run, "quick", Behavior::Sample)?;
+        test_quick(run, programs, servers_for(STORES));
+        return None;
+    }
+
     // A missing Redis is only an error in CI. Elsewhere, the behaviour suite skips its Redis tests.
     if needs::is_ci() && !needs::provide(run, &["quick"]) {
         return None;
@@ -92,12 +95,9 @@ pub(crate) fn quick(run: &Run) -> Option<String> {
     Some(left_out.join("\n\n"))
 }
 
-fn test_quick(run: &Run, mut programs: Vec<Program>, is_wanted: fn(&str) -> bool) {
+fn test_quick(run: &Run, mut programs: Vec<Program>, is_wanted: impl Fn(&str) -> bool + Sync) {
     programs.retain(|program| program.is_unit || QUICK_PROGRAMS.contains(&&*program.name));
-    in_phases(programs, |program| {
-        lists::check(run, program);
-        program.test(run, &[Gate], |test| is_wanted(test) && !is_slow(test));
-    });
+    in_phases(programs, |program| program.test(run, &[Gate], &is_wanted));
 }
 
 /// Whether to run the whole behaviour suite on every variant of a store, or only a sample.
@@ -113,40 +113,39 @@ impl Behavior {
     }
 }
 
-/// Runs the gate's tests with all features. It skips the tests that the quick tier already covered
-/// in the same run.
+/// Runs the gate's tests with all features. It skips the programs that the quick tier has already
+/// tested in the same run.
 pub(crate) fn stores(run: &Run, behavior: Behavior) {
-    interleavings(run);
-
-    if !needs::provide(run, STORES) {
-        return;
-    }
-    let cargo_test = format!("{} {ALL_FEATURES}", behavior.variable());
-    let Some(programs) = programs::build(run, "stores", &cargo_test, ALL_TARGETS) else {
+    let Some(mut programs) = build_gate(run, "stores", behavior) else {
         return;
     };
+    programs.extend(build_interleavings(run));
     programs::test_docs(run, ALL_FEATURES);
 
-    let has_server = servers_for(STORES);
-    in_phases(programs, |program| {
-        let mut done = program.done(run);
-        done.retain(|test| !DEPEND_ON_FEATURES.contains(&test.as_str()));
-        program.test(run, &[Gate], |test| {
-            has_server(test) && !done.contains(test)
-        });
-    });
+    let build = "cargo build --workspace --all-features --example quickstart";
+    if run.command("quickstart: build", build) {
+        run.quiet_command("quickstart", &built("examples/quickstart"));
+    }
 
-    run.quiet_command("quickstart", &built("examples/quickstart"));
+    let has_server = servers_for(STORES);
+    programs.retain(|program| !program.has_run(run));
+    in_phases(programs, |program| program.test(run, &[Gate], &has_server));
 }
 
-/// Runs the loom models, which have their own small workspace.
-fn interleavings(run: &Run) {
+/// Installs all servers, and builds the gate's test programs with all features.
+fn build_gate(run: &Run, tier: &str, behavior: Behavior) -> Option<Vec<Program>> {
+    if !needs::provide(run, STORES) {
+        return None;
+    }
+    let cargo_test = format!("{} {ALL_FEATURES}", behavior.variable());
+    programs::build(run, tier, &cargo_test, &GATE_PROGRAMS.join(" "))
+}
+
+/// Builds the loom models, which have their own small workspace.
+pub(crate) fn build_interleavings(run: &Run) -> Vec<Program> {
     let cargo_test =
         "cargo test --manifest-path tests/interleavings/Cargo.toml --target-dir target";
-    let programs = programs::build(run, "interleavings", cargo_test, "--tests");
-    for program in programs.iter().flatten() {
-        program.test(run, &[Gate], |_| true);
-    }
+    programs::build(run, "interleavings", cargo_test, "--tests").unwrap_or_default()
 }
 
 /// Runs the gate's tests that need no server. There are no random fault injection tests for the
@@ -164,12 +163,12 @@ pub(crate) fn memory(run: &Run) {
 pub(crate) fn store(run: &Run, store: &str) {
     // `words` holds the name filters that select this store's tests in the `it` program. The Redis
     // filter matches every test, because most of them can use Redis.
-    let (features, words, topologies): (&str, &[&str], &[&str]) = match store {
-        "file" => (store, &["file::"], &[store]),
-        "redis" => ("redis,tls,new-servers", &[""], REDIS_TOPOLOGIES),
-        "postgres" => (store, &[store, "http::sqlx::"], &[store]),
-        "mysql" => (store, &[store], &[store]),
-        _ => (store, &["coordination::", "releases::"], &[store]),
+    let (words, topologies): (&[&str], &[&str]) = match store {
+        "file" => (&["file::"], &[store]),
+        "redis" => (&[""], REDIS_TOPOLOGIES),
+        "postgres" => (&[store, "http::sqlx::"], &[store]),
+        "mysql" => (&[store], &[store]),
+        _ => (&["coordination::", "releases::"], &[store]),
     };
 
     if !needs::provide(run, &[store]) {
@@ -181,7 +180,7 @@ pub(crate) fn store(run: &Run, store: &str) {
         return;
     }
 
-    let cargo_test = format!("BEHAVIOR_STORE={store} {DEFAULT_FEATURES} --features {features}");
+    let cargo_test = format!("BEHAVIOR_STORE={store} {}", cargo_test_for(store));
     let Some(programs) = programs::build(run, store, &cargo_test, "--bins --tests") else {
         return;
     };
@@ -202,6 +201,14 @@ pub(crate) fn store(run: &Run, store: &str) {
     robustness::test(run, topologies, FIXED_SEED);
 }
 
+/// Returns the command that builds the tests with only the features of `store`.
+pub(crate) fn cargo_test_for(store: &str) -> String {
+    match store {
+        "redis" => format!("{DEFAULT_FEATURES} --features redis,tls,new-servers"),
+        _ => format!("{DEFAULT_FEATURES} --features {store}"),
+    }
+}
+
 /// The phase in which a test program runs. Programs in different phases never run at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
@@ -216,7 +223,7 @@ enum Phase {
 
 impl Phase {
     fn of(program: &Program) -> Phase {
-        if program.is_unit || ["clients", "year"].contains(&&*program.name) {
+        if program.is_unit || ["clients", "macro_parity", "year"].contains(&&*program.name) {
             Phase::Computing
         } else if ["partitions", "portable", "replicas", "service"].contains(&&*program.name) {
             Phase::ShortLeases

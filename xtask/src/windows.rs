@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::command::{BUILD_DIR, ROOT, TARGET, program, succeed};
-use crate::needs::{self, CROSS_RUST};
+use crate::command::{TARGET, succeed};
 use crate::run::Run;
+use crate::{cross, needs};
 
 const TRIPLE: &str = "x86_64-pc-windows-gnu";
 
@@ -89,27 +89,13 @@ fn build_library() -> Result<(), String> {
 
 /// Returns a Cargo command that builds for Windows, and runs its programs under Wine.
 fn cargo(arguments: &str) -> Command {
-    let programs = needs::prefix("rust", CROSS_RUST).join("bin");
-    let host = std::env::consts::ARCH.to_uppercase();
-    let mut cargo = program(programs.join("cargo"));
+    let mut cargo = cross::cargo(arguments, &folder());
     cargo
-        .args(arguments.split(' '))
-        .args(["--locked", "--ignore-rust-version"])
-        .args(["-Zbuild-std", "--target", TRIPLE])
-        .current_dir(ROOT)
-        .env("RUSTC", programs.join("rustc"))
+        .args(["--ignore-rust-version", "-Zbuild-std", "--target", TRIPLE])
         .env("RUSTC_BOOTSTRAP", "1")
         // Remove this variable, because it would make the compiler load rustup's libraries and look
         // for the standard library's source next to them.
         .env_remove("LD_LIBRARY_PATH")
-        .env("CARGO_TARGET_DIR", folder())
-        .env_remove(BUILD_DIR)
-        // Set the linker explicitly, because conda-forge's build of Rust defaults to conda's
-        // linker.
-        .env(
-            format!("CARGO_TARGET_{host}_UNKNOWN_LINUX_GNU_LINKER"),
-            "cc",
-        )
         .env("CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER", "wine")
         .envs(wine_variables());
     cargo

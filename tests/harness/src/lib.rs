@@ -8,6 +8,7 @@ mod servers;
 mod injection;
 mod processes;
 mod waiting;
+pub mod caps;
 pub mod libraries;
 pub mod machine;
 pub mod runtime;

@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
+use crate::caps::{CappedServer, count_server};
 use crate::injection::proxy::Proxy;
 use crate::processes::daemon::{Daemon, words};
 use crate::processes::tied;
@@ -68,6 +69,7 @@ impl Options {
 
     pub async fn start(self) -> Etcd {
         admit();
+        count_server(CappedServer::Heavy);
 
         let (folder, address) = (tempfile::tempdir().unwrap(), |_| {
             format!("127.0.0.1:{}", free_port())

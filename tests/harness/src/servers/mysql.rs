@@ -13,6 +13,7 @@ use rustix::process::geteuid;
 use tempfile::TempDir;
 use tokio::sync::OnceCell;
 
+use crate::caps::{CappedServer, count_server};
 use crate::injection::network::Host;
 use crate::processes::daemon::{Daemon, words};
 use crate::processes::tied::{finish, on_path};
@@ -51,6 +52,7 @@ impl Mysql {
     async fn start_in(folder: TempDir, host: Option<&Host>, flags: &str) -> Mysql {
         static TEMPLATE: OnceCell<PathBuf> = OnceCell::const_new();
         admit();
+        count_server(CappedServer::Heavy);
 
         let template = TEMPLATE.get_or_init(template).await;
         let mut copy = Command::new("cp");

@@ -22,6 +22,7 @@ pub use patroni::{Node, Patroni};
 pub use pooler::Pooler;
 pub use sql::{Rows, Session, query_at};
 
+use crate::caps::{CappedServer, count_server};
 use crate::injection::faketime::FakeClock;
 use crate::injection::network::{Host, SUBNET};
 use crate::processes::tied;
@@ -103,6 +104,7 @@ impl Options {
     /// Starts a server with these options.
     pub async fn start(self) -> Postgres {
         admit();
+        count_server(CappedServer::Postgres);
 
         let folder = Folder::create().await;
         folder.fill_from_template().await;
@@ -212,8 +214,7 @@ impl Postgres {
             .options
             .password
             .as_ref()
-            .map(|password| format!(":{password}"))
-            .unwrap_or_default();
+            .map_or_default(|password| format!(":{password}"));
         format!("postgres://postgres{password}@{address}/postgres")
     }
 

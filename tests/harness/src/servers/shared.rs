@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::Mutex;
 
+use crate::caps::{CappedServer, count_server};
 use crate::waiting::admission::admit;
 
 /// A shared server, for use in a `static`. The server is dropped when the last test stops using it.
@@ -18,6 +19,7 @@ impl<T> Shared<T> {
 
     pub async fn get_or_start(&self, start: impl Future<Output = T>) -> Arc<T> {
         admit();
+        count_server(CappedServer::Heavy);
 
         let mut running = self.0.lock().await;
         if let Some(server) = running.upgrade() {

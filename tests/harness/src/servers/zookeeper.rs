@@ -9,6 +9,7 @@ use tokio::sync::Mutex;
 pub use zookeeper_client as client;
 use zookeeper_client::{Client, Error, Stat};
 
+use crate::caps::{CappedServer, count_server};
 use crate::injection::proxy::Proxy;
 use crate::processes::daemon::{Daemon, words};
 use crate::runtime::on_runtime;
@@ -59,6 +60,7 @@ impl Options {
 
     pub async fn start(self) -> ZooKeeper {
         let _turn = heavy_start().await;
+        count_server(CappedServer::Heavy);
         let folder = tempfile::tempdir().unwrap();
         let ports: Vec<[u16; 3]> = (0..self.members)
             .map(|_| [(); 3].map(|()| free_port()))

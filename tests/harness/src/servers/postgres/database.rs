@@ -6,6 +6,7 @@ use uuid::Uuid;
 use super::pooler::Pooler;
 use super::sql::Session;
 use super::{Postgres, Rows};
+use crate::caps::{CappedServer, count_server};
 use crate::injection::proxy::Proxy;
 use crate::waiting::admission::admit;
 
@@ -26,6 +27,7 @@ impl Database {
     pub async fn create() -> Database {
         static SHARED: OnceCell<Shared> = OnceCell::const_new();
         admit();
+        count_server(CappedServer::Postgres);
 
         let shared = SHARED.get_or_init(Shared::start).await;
         let name = format!("test_{}", Uuid::new_v4().simple());

@@ -2,6 +2,7 @@
 
 use redis::{Cmd, FromRedisValue, cmd};
 
+use crate::caps::{CappedServer, count_server};
 use crate::injection::proxy::Proxy;
 use crate::servers::redis::server::{Options, Server, free_port};
 use crate::waiting::eventually::eventually;
@@ -31,6 +32,8 @@ impl Cluster {
     }
 
     pub async fn start_with(primaries: usize, replicas: usize, options: Options) -> Self {
+        count_server(CappedServer::Heavy);
+
         let (mut nodes, mut buses) = (Vec::new(), Vec::new());
         for _ in 0..primaries + replicas {
             let (node, bus) = node(options.clone()).await;

@@ -8,6 +8,7 @@ use redis::{Cmd, FromRedisValue, RedisResult, Value, cmd};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
+use crate::caps::{CappedServer, count_server};
 use crate::processes::daemon::Daemon;
 use crate::runtime::{on_runtime, runtime};
 use crate::servers::redis::inspect::query_at;
@@ -40,6 +41,8 @@ pub struct Sentinel {
 
 impl Sentinel {
     pub async fn start(primary: &Server, passwords: &Passwords) -> Self {
+        count_server(CappedServer::Heavy);
+
         let (folder, port) = (
             tempfile::Builder::new()
                 .prefix("distlock-it-")
@@ -75,8 +78,7 @@ impl Sentinel {
     pub async fn query<T: FromRedisValue + Send + 'static>(&self, command: &Cmd) -> RedisResult<T> {
         let password = self
             .password
-            .map(|password| format!(":{password}@"))
-            .unwrap_or_default();
+            .map_or_default(|password| format!(":{password}@"));
         query_at(
             format!("redis://{password}{}", self.address()),
             command.clone(),
