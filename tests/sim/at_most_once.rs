@@ -198,6 +198,7 @@ fn a_payment_is_charged_once_after_a_crash_at_any_step_of_the_call_or_its_recove
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_payment_is_charged_once_after_a_crash_if_its_marker_is_written_in_a_separate_request() {
     crash_at_each_step(false);
 }

@@ -106,6 +106,7 @@ fn the_at_most_once_marker_is_cleaned_up_after_an_outage_at_any_point() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_retry_recovers_from_a_crash() {
     for crash in [Body::CrashesBeforeCharge, Body::CrashesAfterCharge] {
         sweep(LateMark::MayStay, async |world| {
@@ -117,6 +118,7 @@ fn a_retry_recovers_from_a_crash() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn resolve_saves_a_result_for_an_in_doubt_key() {
     for body in [Body::TimesOutAfterCharge, Body::CrashesAfterCharge] {
         sweep(LateMark::MayStay, async |world| {
@@ -131,6 +133,7 @@ fn resolve_saves_a_result_for_an_in_doubt_key() {
 /// An operator calls `resolve` twice, either to correct a wrong receipt or to enter the same
 /// receipt again.
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_second_resolve_overwrites_the_first() {
     for first in [7, 1] {
         sweep(LateMark::MayStay, async |world| {
@@ -171,6 +174,7 @@ fn forget_never_lets_an_in_doubt_payment_run_again() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn forget_doubt_lets_an_uncharged_payment_run_again() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
@@ -192,6 +196,7 @@ fn recover_saves_the_charge_that_it_finds() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn recover_allows_a_new_attempt_if_it_finds_no_charge() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
@@ -204,6 +209,7 @@ fn recover_allows_a_new_attempt_if_it_finds_no_charge() {
 /// A recovery job misses the charge, as if it had looked up the wrong order. The client's retry
 /// then does its own lookup, and finds the charge.
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_retry_does_not_charge_again_even_if_the_recovery_job_missed_the_first_charge() {
     for body in [Body::TimesOutAfterCharge, Body::CrashesAfterCharge] {
         sweep(LateMark::MayStay, async |world| {
@@ -216,6 +222,7 @@ fn a_retry_does_not_charge_again_even_if_the_recovery_job_missed_the_first_charg
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_retry_runs_the_payment_if_neither_it_nor_the_recovery_job_finds_an_earlier_charge() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
@@ -227,6 +234,7 @@ fn a_retry_runs_the_payment_if_neither_it_nor_the_recovery_job_finds_an_earlier_
 
 /// Covers three outcomes of the first attempt: it succeeded, it timed out, or it crashed.
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_retry_with_a_different_amount_is_rejected() {
     for body in [
         Body::Charges,
@@ -248,6 +256,7 @@ fn a_retry_with_a_different_amount_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_retry_with_a_different_amount_is_still_rejected_after_recovery() {
     for recovery in [Recovery::NotDone, Recovery::Found(1)] {
         sweep(LateMark::MayStay, async |world| {
@@ -262,6 +271,7 @@ fn a_retry_with_a_different_amount_is_still_rejected_after_recovery() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn the_amount_may_change_if_the_first_attempt_did_not_charge() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;

@@ -247,6 +247,7 @@ async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn five_replicas_run_a_daily_job_for_a_year_under_random_faults() {
     let first = from_environment("SIM_SEED", 1);
     (first..first + from_environment("SIM_COUNT", 1)).for_each(year);

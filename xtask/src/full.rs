@@ -335,7 +335,7 @@ fn simulation(run: &Run) {
     test_selection(
         run,
         "ten years of a job",
-        &format!("SIM_COUNT=10 {OPTIMIZED} -- sim::jobs::five_replicas"),
+        &format!("SIM_COUNT=10 {OPTIMIZED} -- --ignored sim::jobs::five_replicas"),
     );
 }
 

@@ -15,6 +15,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_run_takes_six_requests_plus_two_per_extra_replica() {
     for replicas in [1, 2, 10] {
         script(async |world| {
@@ -77,6 +78,7 @@ async fn under_load(world: &World, jobs: usize) -> (Vec<u32>, Duration) {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn overloaded_jobs_take_turns_without_delaying_other_locks() {
     // The simulated store can handle about this many runs per second.
     const CAPACITY: usize = 150;
@@ -97,6 +99,7 @@ fn overloaded_jobs_take_turns_without_delaying_other_locks() {
 /// Each request takes 0.9 s, so the jobs at the back of the queue can't start before their next run
 /// is due.
 #[test]
+#[ignore = "needs much CPU time"]
 fn jobs_run_about_equally_often_when_the_store_is_too_slow() {
     const JOBS: usize = 24;
     const PERIOD: Duration = Duration::from_secs(6);

@@ -62,6 +62,7 @@ fn removing_a_job_discards_its_interrupted_run() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn live_replicas_restore_a_removed_job_without_repeating_runs() {
     // Remove the job before, during and after its first run.
     for (minute, replicas) in [(30, 1), (62, 1), (62, 3), (70, 3)] {

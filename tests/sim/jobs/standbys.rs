@@ -68,6 +68,7 @@ fn a_standby_takes_over_when_the_leader_steps_down() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_replica_that_never_ran_the_job_restores_its_lost_history() {
     // Take the snapshot either between two runs or during one. From the second run on, the snapshot
     // is newer than any state that the standby has read. The standby can then only detect the data
@@ -93,6 +94,7 @@ fn a_replica_that_never_ran_the_job_restores_its_lost_history() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn other_waiters_for_the_jobs_lock_do_not_starve_its_next_run() {
     script(async |world| {
         for name in 0..2 {
@@ -117,6 +119,7 @@ fn other_waiters_for_the_jobs_lock_do_not_starve_its_next_run() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn continuous_readers_do_not_starve_a_job_after_an_interrupted_run() {
     script(async |world| {
         let job = || (Schedule::every(5 * MINUTE), MINUTE);

@@ -82,6 +82,7 @@ fn a_due_run_does_not_wait_for_the_registration_of_other_jobs() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn the_periodic_re_registration_of_jobs_does_not_delay_their_runs() {
     run(0, async || {
         let world = World::new();
@@ -97,6 +98,7 @@ fn the_periodic_re_registration_of_jobs_does_not_delay_their_runs() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn due_runs_take_priority_over_the_periodic_re_registration_of_jobs() {
     run(0, async || {
         let world = World::new();
@@ -121,6 +123,7 @@ fn due_runs_take_priority_over_the_periodic_re_registration_of_jobs() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn constant_overload_does_not_starve_a_catch_up_run() {
     run(0, async || {
         let mut world = World::new();

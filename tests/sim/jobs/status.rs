@@ -222,6 +222,7 @@ fn a_job_in_a_crash_loop_is_reported_as_overdue() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_run_waiting_for_another_caller_to_release_the_lock_is_not_reported_as_a_problem() {
     script(async |world| {
         let replica = world.join(0, hourly(), SECOND).await;

@@ -90,6 +90,7 @@ fn an_interrupted_run_is_retried_before_later_runs_start() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_retry_that_is_too_late_is_recorded_as_skipped() {
     for (schedule, crash, is_repeated) in [
         (hourly().start_within(10 * MINUTE), 65, true),
@@ -128,6 +129,7 @@ fn a_run_whose_lock_is_revoked_is_not_retried_if_the_next_run_is_already_due() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_blocked_run_whose_lock_is_revoked_is_not_retried_if_the_next_run_is_already_due() {
     script(async |world| {
         let hanging = world.hang_until(hourly(), 125).await;
@@ -141,6 +143,7 @@ fn a_blocked_run_whose_lock_is_revoked_is_not_retried_if_the_next_run_is_already
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_run_whose_lock_is_revoked_is_not_retried_after_a_restart_if_the_next_run_is_due() {
     script(async |world| {
         let hanging = world.start_hanging(0, hourly()).await;

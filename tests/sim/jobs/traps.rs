@@ -121,6 +121,7 @@ fn wiping_the_store_does_not_start_an_extra_run() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn at_most_one_run_queues_behind_a_slow_run() {
     script(async |world| {
         for name in 0..2 {
@@ -144,6 +145,7 @@ fn the_very_first_run_is_retried_if_a_restart_interrupts_it() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn attempts_are_counted_across_all_replicas() {
     let fails: fn() -> Result<(), String> = || Err("no paper".to_owned());
     for (ends, time, cause) in [

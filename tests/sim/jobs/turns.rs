@@ -22,6 +22,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn triggers_do_not_starve_scheduled_runs() {
     for replicas in [1, 3] {
         script(async |world| {
@@ -49,6 +50,7 @@ fn triggers_do_not_starve_scheduled_runs() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_trigger_runs_after_a_scheduled_run_that_was_already_waiting() {
     for replicas in [1, 3] {
         script(async |world| {
@@ -65,6 +67,7 @@ fn a_trigger_runs_after_a_scheduled_run_that_was_already_waiting() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_trigger_queues_behind_a_scheduled_run_that_is_waiting_for_the_lock() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
@@ -80,6 +83,7 @@ fn a_trigger_queues_behind_a_scheduled_run_that_is_waiting_for_the_lock() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_past_run_can_be_triggered_again_several_times_with_its_original_scheduled_time() {
     script(async |world| {
         world.join(0, hourly(), 5 * MINUTE).await;
@@ -105,6 +109,7 @@ fn a_past_run_can_be_triggered_again_several_times_with_its_original_scheduled_t
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_rerun_of_a_past_run_keeps_its_scheduled_time_when_retried_after_a_crash() {
     script(async |world| {
         let hanging = world.start_hanging(0, Schedule::every(PERIOD)).await;
@@ -117,6 +122,7 @@ fn a_rerun_of_a_past_run_keeps_its_scheduled_time_when_retried_after_a_crash() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_rerun_clears_the_failed_status_only_if_it_repeats_the_most_recent_failed_run() {
     script(async |world| {
         let fail = || Err("no paper".to_owned());

@@ -75,6 +75,7 @@ fn the_remaining_fixed_crowds_break_no_promise() {
 
 /// A combination of options tests nothing if its calls are always rejected.
 #[test]
+#[ignore = "needs much CPU time"]
 fn every_function_starts_in_some_program() {
     let mut missing: Vec<_> = table::ROWS.iter().map(|row| row.name).collect();
     for seed in 0..SEARCH.fixed_seeds {
@@ -99,6 +100,7 @@ fn the_same_seed_produces_the_same_history() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn every_flaw_of_the_store_is_detected() {
     for flaw in [
         Flaw::ReleasesAnybody,

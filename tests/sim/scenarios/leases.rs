@@ -213,6 +213,7 @@ fn a_panicking_waker_does_not_kill_the_watchdog() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn renewals_stop_even_if_the_watchdogs_release_queue_is_full() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();

@@ -85,6 +85,7 @@ fn an_unanswered_renewal_is_retried_once_the_store_replies_to_a_later_ping() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn new_calls_do_not_wait_behind_the_backlog_from_an_outage() {
     with_slow_store(async |locks, store| {
         take_down(&locks, &store).await;

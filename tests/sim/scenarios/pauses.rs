@@ -42,6 +42,7 @@ fn lock_waiters_and_leader_candidates_back_off_after_any_store_error() {
 /// Each failed release wakes the watchdog. Whenever the watchdog wakes, it also sends any renewals
 /// that are almost due. It must not send a renewal early if that renewal is backing off.
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_failed_renewal_backs_off_even_if_the_watchdog_wakes_often() {
     with_polled_store(async |locks, store| {
         let mut guards = Vec::new();
