@@ -11,6 +11,9 @@ use crate::run::Run;
 
 const CAPS: &str = ".ci/caps";
 
+/// The caps whose counts carry over to a rerun, which reuses the builds.
+const BUILD_CAPS: [&str; 2] = ["runtime-builds", "test-programs"];
+
 /// How many builds or tests a failure lists.
 const MAX_LISTED: usize = 20;
 
@@ -30,7 +33,15 @@ pub(crate) fn check(run: &Run) {
 
             // A missing file is an error, because it means that the counting has stopped working.
             let counts = files::read(&format!("{folder}/{name}"));
-            problems.extend(counts.and_then(|it| compare(name, cap, &it)).err());
+            let Err(problem) = counts.and_then(|it| compare(name, cap, &it)) else {
+                continue;
+            };
+            problems.push(problem);
+
+            // Make the next run count from a clean build, or it would still include a removed one.
+            if BUILD_CAPS.contains(&name) {
+                files::write(&format!("{folder}/stamp"), "")?;
+            }
         }
 
         if problems.is_empty() {

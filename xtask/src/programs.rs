@@ -150,9 +150,11 @@ impl Program {
         })
     }
 
-    /// Returns whether an earlier step has run this program, whether its tests passed or failed.
+    /// Returns whether an earlier step has run this program without leaving out any tests, whether
+    /// they passed or failed.
     pub(crate) fn has_run(&self, run: &Run) -> bool {
-        run.tested().iter().any(|it| it.target == self.source)
+        let is_whole = |it: &Tested| it.target == self.source && it.left_out.is_empty();
+        run.tested().iter().any(is_whole)
     }
 
     /// Returns this program with another prefix for the names of its steps.

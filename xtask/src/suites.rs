@@ -20,6 +20,7 @@ pub(crate) enum Suite {
 pub(crate) const GATE_PROGRAMS: &[&str] = &[
     "--lib",
     "--bin distlock",
+    "--bin distlock-robustness",
     "--bin xtask",
     "--test behavior",
     "--test cli",
