@@ -514,6 +514,8 @@ fn begin(
 pub(crate) fn return_type_hint(output: Option<&Type>, krate: &Path) -> TokenStream {
     let ty = match output {
         None => quote!(()),
+        // Nothing coerces to `!`, and returning such a value would trigger `unreachable_code`.
+        Some(Type::Never(_)) => return TokenStream::new(),
         Some(ty) => {
             let mut ty = ty.clone();
             types::erase_impl_traits(&mut ty);
