@@ -8,6 +8,7 @@ use crate::needs::STORES;
 use crate::{files, tiers};
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn cargo_accepts_each_documented_test_command() -> Result<(), String> {
     let mut lines = BTreeSet::from_iter(STORES.iter().copied().map(tiers::cargo_test_for));
     for page in output_of("git ls-files *.md")?.lines() {

@@ -120,7 +120,6 @@ pub(crate) fn stores(run: &Run, behavior: Behavior) {
         return;
     };
     programs.extend(build_interleavings(run));
-    programs::test_docs(run, ALL_FEATURES);
 
     let build = "cargo build --workspace --all-features --example quickstart";
     if run.command("quickstart: build", build) {
@@ -129,7 +128,12 @@ pub(crate) fn stores(run: &Run, behavior: Behavior) {
 
     let has_server = servers_for(STORES);
     programs.retain(|program| !program.has_run(run));
-    in_phases(programs, |program| program.test(run, &[Gate], &has_server));
+
+    // The doc tests mostly wait for leases to expire, so they run alongside the other programs.
+    std::thread::scope(|scope| {
+        scope.spawn(|| programs::test_docs(run, ALL_FEATURES));
+        in_phases(programs, |program| program.test(run, &[Gate], &has_server));
+    });
 }
 
 /// Installs all servers, and builds the gate's test programs with all features.

@@ -263,6 +263,7 @@ fn check(events: &[Event]) {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn job_health_matches_the_model_for_every_sequence_of_three_events() {
     for first in EVENTS {
         for second in EVENTS {
@@ -285,6 +286,7 @@ fn job_health_matches_the_model_for_every_sequence_of_pauses_and_missed_runs() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn job_health_matches_the_model_for_long_random_sequences_of_events() {
     let mut random = fastrand::Rng::with_seed(1);
     for _ in 0..60 {

@@ -32,6 +32,7 @@ async fn a_short_wait_timeout_costs_extra_statements_only_for_idempotent_calls_o
 
 #[cfg(feature = "mysql")]
 #[tokio::test]
+#[ignore = "needs a heavy server"]
 async fn a_wait_timeout_costs_no_extra_statements_on_mysql() {
     let server = harness::mysql::Mysql::start("--general-log --log-output=TABLE").await;
     let sql = "SELECT count(*) FROM mysql.general_log WHERE user_host LIKE 'app%'";

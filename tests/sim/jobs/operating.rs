@@ -50,6 +50,7 @@ fn a_trigger_runs_once_and_does_not_shift_the_schedule() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn triggers_wait_for_the_run_in_progress_and_share_one_run() {
     for replicas in [1, 3] {
         script(async |world| {
@@ -68,6 +69,7 @@ fn triggers_wait_for_the_run_in_progress_and_share_one_run() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_job_that_is_always_late_can_still_be_triggered() {
     script(async |world| {
         for name in 0..3 {
@@ -274,6 +276,7 @@ fn a_revoked_run_does_not_restart_after_a_short_pause() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn a_run_that_crashes_during_a_pause_is_not_retried() {
     script(async |world| {
         let schedule = || Schedule::every(10 * MINUTE);

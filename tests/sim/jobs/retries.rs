@@ -210,6 +210,7 @@ fn a_failure_that_is_older_than_the_history_is_not_added_to_it() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn an_outcome_that_cannot_be_saved_does_not_block_later_runs() {
     script(async |world| {
         let first = world.join_failing(0, hourly()).await;

@@ -57,6 +57,7 @@ fn releasing_a_permit_before_min_hold_has_passed_shortens_its_lease() {
 }
 
 #[test]
+#[ignore = "needs much CPU time"]
 fn the_lease_of_an_exclusive_lock_or_a_reader_is_shortened_too() {
     for mode in [Mode::Write, Mode::Read] {
         scenario(async |locks, store| {

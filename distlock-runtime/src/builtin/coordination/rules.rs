@@ -160,9 +160,7 @@ mod tests {
                 .zip(1..)
                 .map(|(entry, left)| (*entry, second * left))
                 .collect();
-            refusal(&ahead, mode)
-                .map(|refusal| refusal.description())
-                .unwrap_or_default()
+            refusal(&ahead, mode).map_or_default(|refusal| refusal.description())
         };
         assert_eq!(named(&[&anna, &ben], Read), "");
         assert_eq!(named(&[&anna, &ben, &cara], Exclusive), "ben and 1 other");
