@@ -23,6 +23,7 @@
 //!     ttl = "10s",
 //!     wait = "15s",
 //!     idempotent = "24h",
+//!     skip(database),
 //!     on_drop = finish,
 //!     lease = lease,
 //! )]

@@ -4,7 +4,7 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote};
 use syn::{Attribute, Meta, Path};
 
-use crate::check::{self, Spec, blocking, detach, once, rules};
+use crate::check::{self, Spec, blocking, detach, once, parameters, rules};
 use crate::editor;
 use crate::errors::Errors;
 use crate::expand;
@@ -54,6 +54,7 @@ pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> Tok
     let mut spec = check_all(kind, args.clone(), lower, &function, &mut errors);
     let is_lockable = check_signature(&function, spec.as_ref(), &mut errors);
     if let Some(spec) = &mut spec {
+        parameters::check(&function, spec, &mut errors);
         spec.needlessly_allowed = rules::check(&function, spec, &mut errors);
     }
 

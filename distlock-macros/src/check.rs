@@ -8,6 +8,7 @@ mod unfilled;
 mod varying;
 pub(crate) mod options;
 pub(crate) mod fingerprint;
+pub(crate) mod parameters;
 pub(crate) mod at_most_once;
 pub(crate) mod blocking;
 pub(crate) mod detach;
@@ -100,7 +101,7 @@ impl Spec {
     }
 
     /// Returns the names that select the lock manager or set an option.
-    pub(crate) fn settings(&self) -> Mentions {
+    fn settings(&self) -> Mentions {
         let mut mentions = Mentions::of(self.manager.to_token_stream());
         for (_, value) in &self.options {
             if let Value::Expression(expr) = value {
@@ -113,14 +114,6 @@ impl Spec {
     /// Returns the names that the fingerprint uses.
     pub(crate) fn compared(&self) -> Mentions {
         Mentions::of(self.fingerprint.iter().map(Fingerprint::tokens).collect())
-    }
-
-    /// Returns whether the attribute has `fingerprint = ()`.
-    pub(crate) fn compares_nothing(&self) -> bool {
-        matches!(
-            &self.fingerprint,
-            Some(Fingerprint::Expression(Expr::Tuple(unit))) if unit.elems.is_empty()
-        )
     }
 
     /// Returns whether the function can pass a lease to `postgres::hold` that covers the lock of

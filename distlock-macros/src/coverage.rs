@@ -131,7 +131,7 @@ fn words() -> Vec<String> {
 fn is_legal(attributes: &[&[&str]]) -> bool {
     let is_blocking = attributes.concat().contains(&"blocking");
     let keyword = if is_blocking { "fn" } else { "async fn" };
-    let function = format!("{keyword} f(id: u64, amount: u64) -> Result<(), Error> {{}}");
+    let function = format!("{keyword} f(id: u64, _amount: u64) -> Result<(), Error> {{}}");
 
     // Only the function's shape links the attributes, so each can be tried on its own.
     attributes.iter().all(|words| {
@@ -147,8 +147,7 @@ fn is_legal(attributes: &[&[&str]]) -> bool {
             words.extend((!words.contains("keys")).then_some("key"));
 
             let mut arguments: String = words.into_iter().filter_map(argument).collect();
-            arguments
-                .push_str("allow(parameter_is_ignored, retry_overrides_wait, first_key_may_vary)");
+            arguments.push_str("allow(retry_overrides_wait, first_key_may_vary)");
             let expanded = attribute(kind, arguments.parse().unwrap(), function.parse().unwrap());
             !expanded.to_string().contains("compile_error")
         })
@@ -160,7 +159,7 @@ fn argument(word: &str) -> Option<String> {
     Some(match word {
         "once" | "distributed_lock" => return None,
         "key" | "keys" | "fingerprint" | "or_else" | "manager" => format!("{word} = of(id),"),
-        "skip" => "skip(amount),".to_owned(),
+        "skip" => "skip(_amount),".to_owned(),
         _ if word.contains('=') || example(word).is_empty() => format!("{word},"),
         _ => format!("{word} = {},", example(word)),
     })

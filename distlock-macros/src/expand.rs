@@ -366,13 +366,8 @@ fn run(function: &Function, layer: &Layer<'_>, inner: &TokenStream) -> TokenStre
 fn saving(function: &Function, spec: &Spec) -> TokenStream {
     let output = output_span(function);
     let private = private(&spec.krate, output);
-    match returned(function) {
-        Some(Type::Infer(_)) => quote_spanned!(output=> #private::Plain::new().saving()),
-        returned => {
-            let returned = returned.map_or_else(|| quote!(()), ToTokens::into_token_stream);
-            quote_spanned!(output=> #private::Returned::<#returned>::new().saving())
-        }
-    }
+    let returned = returned(function).map_or_else(|| quote!(()), ToTokens::into_token_stream);
+    quote_spanned!(output=> #private::saving::<#returned>())
 }
 
 /// Returns the declared type of the function's result, with `_` for each `impl Trait`.

@@ -58,7 +58,7 @@ fn one_attributes_lease_covers_the_locks_of_the_others_but_not_their_results() {
     let lower = r#"#[distributed_lock(key = "seat", global)]"#;
     assert_eq!(said(&format!("{upper} {lower}"), transaction), "");
 
-    let lower = r#"#[distributed_lock(key = "seat", global, idempotent = "1h")]"#;
+    let lower = r#"#[distributed_lock(key = "seat", global, idempotent = "1h", skip(tx))]"#;
     assert!(said(&format!("{upper} {lower}"), transaction).contains("after a rollback"));
 }
 
@@ -111,30 +111,48 @@ fn building_a_once_key_from_a_hash_set_is_rejected() {
 #[test]
 fn a_parameter_is_rejected_only_in_the_builds_that_have_it() {
     let saving = lock(r#"idempotent = "1h""#);
+    assert!(said(&saving, "#[cfg(true)] tx: u64").contains("add `tx` to `skip(..)`"));
+    assert_eq!(said(&saving, "#[cfg(false)] tx: u64"), "");
+
+    let skipping = lock(r#"idempotent = "1h", skip(tx)"#);
     for (attribute, parameter, advice) in [
-        (&saving, "cents: u64", "Add `fingerprint = cents`"),
-        (&saving, "tx: &mut Tx<'_>", "after a rollback"),
+        (&skipping, "tx: &mut Tx<'_>", "after a rollback"),
         (&lock(""), "tx: &mut Tx<'_>", "Move the attribute"),
     ] {
         assert_rejects(attribute, &format!("#[cfg(true)] {parameter}"), advice);
         assert_eq!(said(attribute, &format!("#[cfg(false)] {parameter}")), "");
     }
 
-    // These must compile in both kinds of build, without a warning about either.
-    for confirmation in ["skip(cents)", "allow(parameter_is_ignored)"] {
-        let attribute = lock(&format!(r#"idempotent = "1h", {confirmation}"#));
-        assert_eq!(said(&attribute, "#[cfg(true)] cents: u64"), "");
-        assert_eq!(said(&attribute, "#[cfg(false)] cents: u64"), "");
-    }
+    // This must compile in both kinds of build, without a warning about either.
+    assert_eq!(said(&skipping, "#[cfg(true)] tx: u64"), "");
+    assert_eq!(said(&skipping, "#[cfg(false)] tx: u64"), "");
 }
 
 #[test]
-fn the_windows_that_the_error_for_once_suggests_compile() {
-    let text = said("#[once(key = a)]", "a: u8");
-    for window in [r#"idempotent = "30d""#, r#"idempotent = "24h""#] {
-        assert!(text.contains(window), "{text}");
-        assert_eq!(said(&format!("#[once(key = a, {window})]"), "a: u8"), "");
+fn the_window_that_the_error_for_once_suggests_compiles() {
+    let (text, window) = (said("#[once(key = a)]", "a: u8"), r#"idempotent = "30d""#);
+    assert!(text.contains(window) && !text.contains("24h"), "{text}");
+    assert_eq!(said(&format!("#[once(key = a, {window})]"), "a: u8"), "");
+}
+
+#[test]
+fn a_function_that_saves_its_result_must_return_a_result_under_any_name() {
+    let check = |returned: &str| {
+        RUSTC.library(&format!(
+            r#"{PRELUDE}
+            type Paid = Result<u8, LockError>;
+            #[derive(serde::Serialize, serde::Deserialize)] struct PaymentResult;
+            #[once(key = a, idempotent = "1h", or_else = |_| todo!())]
+            async fn f(a: u8) {returned} {{ todo!() }}"#
+        ))
+    };
+
+    for returned in ["", "-> u16", "-> bool", "-> Option<u8>", "-> PaymentResult"] {
+        let text = check(returned).rendered();
+        assert!(text.contains("must return a `Result`"), "{text}");
+        assert!(text.contains("keep exactly this type inside"), "{text}");
     }
+    assert!(!check("-> Paid").rendered().contains("must return"));
 }
 
 #[test]

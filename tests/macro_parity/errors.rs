@@ -32,7 +32,7 @@ fn send<T: Send>(_: T) {}
 
 /// A template for a test function, which takes `id: u64` and `text: String` and returns
 /// `Result<u64, Failure>`. `call` is an expression that calls the function. `skip` lists the
-/// parameters that aren't part of the fingerprint, so that `#[once]` doesn't warn about them.
+/// parameters that aren't part of the fingerprint, so that `#[once]` doesn't ask about them.
 struct Shape {
     name: &'static str,
     code: &'static str,
@@ -74,7 +74,7 @@ const SHAPES: &[Shape] = &[
                impl Pay for Shop {\n#[distributed_lock(key = \"k:<id>\")]\n\
                async fn f(&self, id: u64, text: String) -> Result<u64, Failure> {\nBODY\n}\n}",
         call: "Shop.f(1, String::new())",
-        skip: "",
+        skip: "skip(self), ",
     },
     Shape {
         name: "default_method",
@@ -82,7 +82,7 @@ const SHAPES: &[Shape] = &[
                async fn f(&self, id: u64, text: String) -> Result<u64, Failure> {\nBODY\n}\n}\n\
                struct Shop;\nimpl Pay for Shop {}",
         call: "Shop.f(1, String::new())",
-        skip: "",
+        skip: "skip(self), ",
     },
     Shape {
         name: "generic",

@@ -72,12 +72,12 @@ fn each_edit_is_needed() {
 #[test]
 fn an_item_with_an_edit_excuses_no_error() {
     let errors = LENIENT.library(
-        "#[distlock::once(key = id)]
-        async fn pay(id: u8) -> Result<(), distlock::LockError> { Ok(()) }",
+        r#"#[distlock::distributed_lock(key = id, idempotent = "1h")]
+        async fn pay(id: u8, cents: u8) -> Result<(), distlock::LockError> { Ok(()) }"#,
     );
-    assert_eq!(unannounced_errors(&errors, &announcing("`once`")), [""; 0]);
+    assert_eq!(unannounced_errors(&errors, &announcing("`skip`")), [""; 0]);
 
-    let announced = without_edits(announcing("`once`"));
+    let announced = without_edits(announcing("`skip`"));
     assert_eq!(unannounced_errors(&errors, &announced).len(), 1);
 }
 

@@ -20,7 +20,7 @@ use crate::syntax::{naming, types};
 const MISSING_WINDOW: &str = "`#[once]` needs `idempotent`, which sets how long the result is kept \
     before the same key can run the function again. Choose a time that covers the latest possible \
     retry, as in `idempotent = \"30d\"`, and put the period in the key of recurring work, as in \
-    `key = \"digest:<user>:<day>\"`. `idempotent = \"24h\"` keeps the behavior of earlier versions";
+    `key = \"digest:<user>:<day>\"`";
 
 /// Fills in the defaults of `#[once]`, and then validates its arguments.
 pub(crate) fn check(mut args: Args, function: &Function, errors: &mut Errors) -> Option<Spec> {
@@ -142,7 +142,7 @@ fn whole_placeholders(spec: &Spec) -> Vec<&Ident> {
 }
 
 /// Returns the variable's name if `expr` is a plain variable or a reference to a variable.
-fn variable(expr: &Expr) -> Option<&Ident> {
+pub(super) fn variable(expr: &Expr) -> Option<&Ident> {
     match expr {
         Expr::Path(path) => path.path.get_ident(),
         Expr::Reference(reference) => variable(&reference.expr),

@@ -4,9 +4,6 @@
 //! A rule must not reject an ordinary, correct function. `rules/tests.rs` lists functions on both
 //! sides of each rule.
 
-mod parameters;
-mod receiver;
-mod failures;
 mod transactions;
 mod recurring;
 mod key_order;
@@ -28,9 +25,6 @@ type Find = fn(Subject<'_>) -> Vec<Violation>;
 
 /// The rules for an attribute that saves the function's result.
 const OF_RESULTS: &[(&str, Find)] = &[
-    ("parameter_is_ignored", parameters::ignored),
-    ("receiver_is_ignored", receiver::ignored),
-    ("failure_is_saved", failures::saved),
     ("result_survives_rollback", transactions::unsaved_result),
     ("recovery_survives_rollback", transactions::unsaved_recovery),
     ("job_is_replayed", recurring::replayed_job),
@@ -148,4 +142,4 @@ pub(crate) fn allowed(args: &mut Args) -> Vec<Ident> {
 }
 
 #[cfg(all(test, feature = "idempotent"))]
-mod tests;
+pub(super) mod tests;

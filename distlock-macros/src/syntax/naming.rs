@@ -29,35 +29,6 @@ const AMOUNTS: &[&str] = &[
     "amount", "cents", "currency", "price", "qty", "quantity", "total",
 ];
 
-/// The last words of the names of connections, services and settings.
-const HANDLES: &[&str] = &[
-    "app",
-    "cache",
-    "client",
-    "config",
-    "conn",
-    "connection",
-    "context",
-    "ctx",
-    "database",
-    "db",
-    "gateway",
-    "handler",
-    "http",
-    "locks",
-    "mailer",
-    "manager",
-    "metrics",
-    "mutex",
-    "pool",
-    "redis",
-    "repo",
-    "repository",
-    "sender",
-    "service",
-    "settings",
-];
-
 /// Returns whether the name suggests a value that changes in a retry.
 pub(crate) fn is_of_one_try(name: &str) -> bool {
     let name = name.trim_start_matches('_');
@@ -66,25 +37,16 @@ pub(crate) fn is_of_one_try(name: &str) -> bool {
 
 /// Returns whether the name suggests an amount of money or goods.
 pub(crate) fn is_amount(name: &str) -> bool {
-    last_word_is(name, AMOUNTS)
-}
-
-/// Returns whether the name suggests a means of doing the work, such as `PgPool` or `http_client`.
-pub(crate) fn is_handle(name: &str) -> bool {
-    last_word_is(name, HANDLES) || name == "AppState"
+    let last = words(name).pop();
+    last.is_some_and(|it| AMOUNTS.contains(&it.as_str()))
 }
 
 pub(crate) fn has_word(name: &str, known: &[&str]) -> bool {
     words(name).iter().any(|it| known.contains(&it.as_str()))
 }
 
-pub(crate) fn last_word_is(name: &str, known: &[&str]) -> bool {
-    let last = words(name).pop();
-    last.is_some_and(|it| known.contains(&it.as_str()))
-}
-
 /// Splits a name in snake case or camel case into lowercase words.
-pub(crate) fn words(name: &str) -> Vec<String> {
+fn words(name: &str) -> Vec<String> {
     let mut snake_case = String::new();
     for letter in name.chars() {
         if letter.is_uppercase() {

@@ -276,27 +276,6 @@ pub(crate) fn is_by_reference(receiver: &Receiver) -> bool {
     }
 }
 
-/// Returns whether the receiver's type has an `Arc` or an `Rc`, as `self: Pin<Arc<Self>>` does.
-pub(crate) fn is_reference_counted(receiver: &Receiver) -> bool {
-    let ReceiverKind::Typed(_, ty) = &receiver.kind else {
-        return false;
-    };
-
-    // Also match names such as `AppArc`, which are most likely aliases for these pointers.
-    parts(ty).iter().filter_map(last_segment).any(|last| {
-        let name = last.ident.to_string();
-        has_word(&name, "Arc") || has_word(&name, "Rc")
-    })
-}
-
-/// Returns whether `word` is a whole word of the camel-case `name`. For example, `Arc` matches
-/// `AppArc` but not `Archive`.
-fn has_word(name: &str, word: &str) -> bool {
-    name.split(word)
-        .skip(1)
-        .any(|rest| !rest.starts_with(char::is_lowercase))
-}
-
 /// Returns the type and all types inside it, in pre-order.
 pub(crate) fn parts(ty: &Type) -> Vec<Type> {
     let mut parts = Vec::new();
@@ -360,9 +339,7 @@ mod tests {
     use quote::{ToTokens, quote};
     use syn::{Receiver, Type};
 
-    use super::{
-        erase_impl_traits, is_by_reference, is_reference_counted, transaction, unfinished_work,
-    };
+    use super::{erase_impl_traits, is_by_reference, transaction, unfinished_work};
 
     #[test]
     fn impl_trait_is_erased_in_any_position() -> syn::Result<()> {
@@ -424,19 +401,15 @@ mod tests {
     #[test]
     fn receivers_are_classified_by_type() -> syn::Result<()> {
         let table = [
-            ("self", false, false),
-            ("self: Box<Self>", false, false),
-            ("self: Box<Archive>", false, false),
-            ("&self", true, false),
-            ("self: Pin<&mut Self>", true, false),
-            ("self: std::rc::Rc<Self>", false, true),
-            ("self: Pin<Arc<Self>>", false, true),
-            ("self: AppArc", false, true),
+            ("self", false),
+            ("self: Box<Self>", false),
+            ("&self", true),
+            ("self: Pin<&mut Self>", true),
+            ("self: Pin<Arc<Self>>", false),
         ];
-        for (text, by_reference, counted) in table {
+        for (text, by_reference) in table {
             let receiver: Receiver = syn::parse_str(text)?;
             assert_eq!(is_by_reference(&receiver), by_reference, "`{text}`");
-            assert_eq!(is_reference_counted(&receiver), counted, "`{text}`");
         }
         Ok(())
     }

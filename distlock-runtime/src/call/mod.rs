@@ -67,7 +67,7 @@ pub(crate) use self::run::{finishers, protection, run};
 #[cfg(all(feature = "postgres", feature = "idempotent"))]
 pub(crate) use self::saved::write as saved_text;
 #[cfg(feature = "idempotent")]
-pub use self::saved::{Argument, Plain, Returned, Savable, hex};
+pub use self::saved::{Argument, Fallible, Savable, hex, saving};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::saved::{member, source_path};
 #[cfg(feature = "idempotent")]

@@ -10,9 +10,6 @@ mod round_trip;
 mod dropped;
 mod canonical;
 
-use std::marker::PhantomData;
-use std::ops::Deref;
-
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -44,74 +41,45 @@ pub trait Savable: Serialize + DeserializeOwned {}
 #[diagnostic::do_not_recommend]
 impl<T: Serialize + DeserializeOwned> Savable for T {}
 
-/// Selects which part of the return type `R` is saved: the `Ok` value of a `Result`, or the whole
-/// value of any other type.
-///
-/// This uses autoderef specialization. The compiler first looks for [`saving`](Self::saving) on
-/// this type, where it is only defined for a `Result`, and then falls back to [`Plain`].
-#[derive(Debug)]
-pub struct Returned<R>(Plain<R>);
+/// The return type of a function that saves its result, which is always a `Result`.
+#[diagnostic::on_unimplemented(
+    message = "a function that saves its result must return a `Result`, but this one returns \
+               `{Self}`",
+    label = "distlock can't tell a success from a failure, and would replay both",
+    note = "return `Result<{Self}, E>`, and report a failure as `Err`, which isn't saved",
+    note = "if the function is already deployed, keep exactly this type inside `Ok`, or its saved \
+            results become unreadable"
+)]
+pub trait Fallible: Sized {
+    /// The type inside `Ok`.
+    type Value;
 
-/// A selector that saves the whole value of the return type `R`.
-#[derive(Debug)]
-pub struct Plain<R>(PhantomData<fn() -> R>);
+    /// Wraps a replayed value in `Ok`.
+    fn of(value: Self::Value) -> Self;
 
-impl<R> Returned<R> {
-    /// Creates the selector for `R`.
-    #[allow(clippy::new_without_default, reason = "only generated code calls this")]
-    pub fn new() -> Returned<R> {
-        Returned(Plain::new())
+    /// Returns the value to save, or `None` for an `Err`, after which the next call runs again.
+    fn value(&self) -> Option<&Self::Value>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<T, E> Fallible for Result<T, E> {
+    type Value = T;
+
+    fn of(value: T) -> Self {
+        Ok(value)
+    }
+
+    fn value(&self) -> Option<&T> {
+        self.as_ref().ok()
     }
 }
 
-impl<R> Plain<R> {
-    /// Creates the selector for `R`.
-    ///
-    /// Generated code calls this directly for an `impl Trait` return type, which can't be named and
-    /// isn't a `Result`.
-    #[allow(clippy::new_without_default, reason = "only generated code calls this")]
-    pub fn new() -> Plain<R> {
-        Plain(PhantomData)
-    }
-}
-
-impl<R> Deref for Returned<R> {
-    type Target = Plain<R>;
-
-    fn deref(&self) -> &Plain<R> {
-        &self.0
-    }
-}
-
-impl<T, E> Returned<Result<T, E>> {
-    /// Returns the functions that save and replay the `Ok` value.
-    ///
-    /// An `Err` isn't saved, so the next call runs the function again.
-    pub fn saving(&self) -> Saving<Result<T, E>>
-    where
-        T: Savable,
-    {
-        Saving {
-            is_failure: Result::is_err,
-            write: |returned, lease| returned.as_ref().ok().map(|value| write(value, lease)),
-            read: |saved, request| read(saved, request).map(Ok),
-            result_type: ResultType::of::<T>(),
-        }
-    }
-}
-
-impl<R> Plain<R> {
-    /// Returns the functions that save and replay the whole return value.
-    #[allow(clippy::unused_self)] // Method resolution needs the receiver.
-    pub fn saving(&self) -> Saving<R>
-    where
-        R: Savable,
-    {
-        Saving {
-            is_failure: |_| false,
-            write: |returned, lease| Some(write(returned, lease)),
-            read,
-            result_type: ResultType::of::<R>(),
-        }
+/// Returns the functions that save and replay the `Ok` value of `R`.
+pub fn saving<R: Fallible<Value: Savable>>() -> Saving<R> {
+    Saving {
+        is_failure: |returned| returned.value().is_none(),
+        write: |returned, lease| returned.value().map(|value| write(value, lease)),
+        read: |saved, request| read(saved, request).map(R::of),
+        result_type: ResultType::of::<R::Value>(),
     }
 }

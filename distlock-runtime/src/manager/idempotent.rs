@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use super::naming::{HasName, Named, Unnamed};
 use super::{DetachableRequest, LockRequest, OnDrop};
 use crate::LockError;
-use crate::call::{Level, Prepared, Returned, by_outcome, of_prepared, run};
+use crate::call::{Level, Prepared, by_outcome, of_prepared, run, saving};
 use crate::request::Identity;
 use crate::types::unfilled::reject_unfilled;
 
@@ -131,7 +131,7 @@ impl IdempotentRequest {
         T: Serialize + DeserializeOwned,
         E: From<LockError>,
     {
-        let settling = by_outcome().saving(Returned::new().saving());
+        let settling = by_outcome().saving(saving());
         let result_type = settling.result_type();
         let prepared = self.identity.and_then(|identity| {
             self.request.prepare(Identity {

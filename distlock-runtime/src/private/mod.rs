@@ -37,7 +37,7 @@ pub use self::warnings::*;
 pub use crate::Schedule;
 use crate::call::{self, Level, Lifecycle, Prepared};
 #[cfg(feature = "idempotent")]
-pub use crate::call::{Argument, Plain, Returned, Savable, at_most_once::Gate, hex};
+pub use crate::call::{Argument, Fallible, Savable, at_most_once::Gate, hex, saving};
 pub use crate::call::{
     BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, SharedOrElse, Started, by_outcome,
     or_else,

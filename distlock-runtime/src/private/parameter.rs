@@ -21,7 +21,10 @@ use crate::call::Argument;
             `Json(body): Json<T>`",
     note = "if the parameter describes the work to do, add `#[derive(serde::Serialize)]` to its \
             type",
-    note = "add the parameter to `skip(..)` only if it doesn't affect what work is done (for \
+    note = "if the parameter names the tenant or the user, as a context may, put that part in the \
+            key before you skip it, or one tenant will receive another's result; note that changing \
+            the key of a deployed function runs finished work again",
+    note = "add the parameter to `skip(..)` only if nothing else in it affects the result (for \
             example, a connection pool or a client)",
     note = "if you skip a connection or an executor, begin and commit the transaction inside this \
             function; otherwise, if the caller rolls back, retries will return `Ok` for work that \

@@ -57,6 +57,7 @@ impl App {
     #[distlock::once(
         key = "order:<order>",
         idempotent = "7d",
+        skip(self),
         recover = self.find_charge(order),
         settle = self.config.settle_after(),
         definite = Error::NotCharged(_),

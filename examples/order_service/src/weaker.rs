@@ -15,8 +15,9 @@ use crate::pay::Receipt;
 ///
 /// Returns the same errors as [`App::pay`].
 pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, Error> {
-    // `FinishLayer` lets a whole request finish only if it has started a `#[once]` function. To keep
-    // the comparison fair, run the other variants in a spawned task, which also survives a disconnect.
+    // `FinishLayer` lets a whole request finish only if it has started a function that saves a
+    // result. To keep the comparison fair, run the weaker variants in a spawned task, which also
+    // survives a disconnect.
     let task = match app.config.protection {
         // With `DeviceKey`, the router's `IdempotencyLayer` handles the key.
         Protection::None | Protection::DeviceKey => {
@@ -41,6 +42,7 @@ async fn one_at_a_time(app: &App, order: &str, amount: i64) -> Result<Receipt, E
 #[distributed_lock(
     key = "order:<order>",
     idempotent = "24h",
+    skip(app),
     fingerprint = amount,
     wait = app.config.wait,
     max_hold = app.max_hold(),

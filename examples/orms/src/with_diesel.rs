@@ -7,7 +7,7 @@ use distlock::{LockError, distributed_lock, postgres};
 
 use crate::Error;
 
-#[distributed_lock(key = "order:<id>", wait = "10s", idempotent = "24h", on_drop = finish, lease = lease)]
+#[distributed_lock(key = "order:<id>", wait = "10s", idempotent = "24h", skip(connection), on_drop = finish, lease = lease)]
 pub async fn pay(mut connection: AsyncPgConnection, id: i64) -> Result<String, Error> {
     let work = async |transaction: &mut AsyncPgConnection| {
         send(transaction, postgres::hold_statement(&lease)?).await?;

@@ -11,6 +11,7 @@ use crate::Error;
     key = "order:<id>",
     wait = "10s",
     idempotent = "24h",
+    skip(database),
     on_drop = finish,
     on_lost = finish,
     lease = lease,

@@ -16,7 +16,7 @@ tests![
     result_is_saved_while_a_blocking_closure_is_still_running(Results)
 ];
 
-#[distributed_lock(key = key, wait = LONG, idempotent = "1h", on_drop = finish)]
+#[distributed_lock(key = key, wait = LONG, idempotent = "1h", skip(work), on_drop = finish)]
 async fn charge(key: &'static str, work: Work<'static>) -> Outcome {
     work.await
 }
@@ -145,7 +145,7 @@ async fn blocking_closure_can_acquire_locks_during_a_shutdown(cx: &Context) {
 }
 
 async fn result_is_saved_while_a_blocking_closure_is_still_running(cx: &Context) {
-    #[distributed_lock(key = "k", global, idempotent = "1h", skip(receipt), lease = lease)]
+    #[distributed_lock(key = "k", global, idempotent = "1h", skip(receipt, work), lease = lease)]
     async fn begin(work: Work<'static>, receipt: u32) -> Outcome {
         drop(block(&lease, work));
         Ok(receipt)

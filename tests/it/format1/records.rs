@@ -35,7 +35,7 @@ async fn attribute_calls(runs: &Runs) {
     assert_eq!(shop::transfer(2, 1, 500, runs).await.unwrap(), 500);
     assert_eq!(Ledger(runs).book(1).await.unwrap(), 1);
     assert_eq!(shop::handle(1, Cart::short(), runs).await.unwrap(), 1);
-    assert_eq!(shop::label(1, runs).await, "label \"1\"");
+    assert_eq!(shop::label(1, runs).await.unwrap(), "label \"1\"");
     assert_eq!(shop::redeem("50%}off", runs).await.unwrap(), "50%}off");
 }
 

@@ -76,33 +76,33 @@ impl Cart {
     }
 }
 
-#[distributed_lock(key = "parcel:<id>", idempotent = "24h")]
+#[distributed_lock(key = "parcel:<id>", idempotent = "24h", skip(runs))]
 pub(super) async fn ship(id: u32, runs: &Runs) -> Result<(), LockError> {
     runs.add(Ok(()))
 }
 
 /// This function differs from [`ship`] only in its name. The fixtures have no result for it.
-#[distributed_lock(key = "parcel:<id>", idempotent = "24h")]
+#[distributed_lock(key = "parcel:<id>", idempotent = "24h", skip(runs))]
 pub(super) async fn recall(id: u32, runs: &Runs) -> Result<(), LockError> {
     runs.add(Ok(()))
 }
 
-#[distributed_lock(key = "order:<order>", idempotent = "24h", fingerprint = cents)]
+#[distributed_lock(key = "order:<order>", idempotent = "24h", skip(runs), fingerprint = cents)]
 pub(super) async fn pay(order: u32, cents: u32, runs: &Runs) -> Result<Receipt, LockError> {
     runs.add(Ok(Receipt { order, cents }))
 }
 
-#[distributed_lock(key = "note:<id>", idempotent = "24h", fingerprint = text)]
+#[distributed_lock(key = "note:<id>", idempotent = "24h", skip(runs), fingerprint = text)]
 pub(super) async fn note(id: u32, text: &str, runs: &Runs) -> Result<usize, LockError> {
     runs.add(Ok(text.len()))
 }
 
-#[distributed_lock(key = "cart:<id>", idempotent = "24h", fingerprint = cart)]
+#[distributed_lock(key = "cart:<id>", idempotent = "24h", skip(runs), fingerprint = cart)]
 pub(super) async fn check_out(id: u32, cart: &Cart, runs: &Runs) -> Result<u32, LockError> {
     runs.add(Ok(cart.total))
 }
 
-#[distributed_lock(keys = ["account:<from>", "account:<to>"], idempotent = "24h", fingerprint = cents)]
+#[distributed_lock(keys = ["account:<from>", "account:<to>"], idempotent = "24h", skip(runs), fingerprint = cents)]
 pub(super) async fn transfer(
     from: u32,
     to: u32,
@@ -115,24 +115,25 @@ pub(super) async fn transfer(
 pub(super) struct Ledger<'a>(pub(super) &'a Runs);
 
 impl Ledger<'_> {
-    #[distributed_lock(key = "entry:<id>", idempotent = "24h")]
+    #[distributed_lock(key = "entry:<id>", idempotent = "24h", skip(self))]
     pub(super) async fn book(&self, id: u32) -> Result<u32, LockError> {
         self.0.add(Ok(id))
     }
 }
 
-#[distributed_lock(key = "event:<id>", idempotent = "24h")]
+#[distributed_lock(key = "event:<id>", idempotent = "24h", skip(runs))]
 pub(super) async fn handle<E>(id: u32, _event: E, runs: &Runs) -> Result<u32, LockError> {
     runs.add(Ok(id))
 }
 
-#[distributed_lock(key = "label:<id>", idempotent = "24h", or_else = |error| error.to_string())]
-pub(super) async fn label(id: u32, runs: &Runs) -> String {
-    runs.add(format!("label \"{id}\""))
+/// The function returned a plain `String` when it saved its result.
+#[distributed_lock(key = "label:<id>", idempotent = "24h", skip(runs))]
+pub(super) async fn label(id: u32, runs: &Runs) -> Result<String, LockError> {
+    runs.add(Ok(format!("label \"{id}\"")))
 }
 
 /// The result can't be saved, because the keys of a JSON object must be strings.
-#[distributed_lock(key = "shelf:<id>", idempotent = "24h")]
+#[distributed_lock(key = "shelf:<id>", idempotent = "24h", skip(runs))]
 pub(super) async fn count_stock(
     id: u32,
     runs: &Runs,
@@ -140,13 +141,13 @@ pub(super) async fn count_stock(
     runs.add(Ok(BTreeMap::from([((1, 2), 3)])))
 }
 
-#[distributed_lock(key = "coupon:<code>", idempotent = "24h")]
+#[distributed_lock(key = "coupon:<code>", idempotent = "24h", skip(runs))]
 pub(super) async fn redeem(code: &str, runs: &Runs) -> Result<String, LockError> {
     runs.add(Ok(code.to_owned()))
 }
 
 #[cfg(feature = "postgres")]
-#[distributed_lock(key = "invoice:<order>", idempotent = "24h", skip(url), fingerprint = cents, lease = lease)]
+#[distributed_lock(key = "invoice:<order>", idempotent = "24h", skip(url, runs), fingerprint = cents, lease = lease)]
 pub(super) async fn bill(
     order: u32,
     cents: u32,

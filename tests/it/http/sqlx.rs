@@ -106,7 +106,7 @@ async fn in_layer(
 }
 
 async fn as_caller(State(pool): State<PgPool>, head: Parts, step: String) -> (StatusCode, String) {
-    #[distributed_lock(key = "order:<payment.step>", wait = LONG, idempotent = "24h", lease = lease)]
+    #[distributed_lock(key = "order:<payment.step>", wait = LONG, idempotent = "24h", skip(transaction, payment), lease = lease)]
     async fn pay(
         transaction: &mut Transaction<'_, Postgres>,
         payment: &Payment,

@@ -55,7 +55,7 @@ impl Provider {
 }
 
 #[distributed_lock(
-    key = "order:<id>", ttl = "5s", wait = wait, idempotent = "24h", on_drop = finish,
+    key = "order:<id>", ttl = "5s", wait = wait, idempotent = "24h", skip(provider, wait), on_drop = finish,
     recover = provider.find(), settle = "20s", definite = PayError::Declined,
 )]
 async fn pay(provider: Arc<Provider>, id: u32, wait: Duration) -> Result<u32, PayError> {
@@ -74,7 +74,7 @@ async fn start() -> (TestStore, LockManager, Arc<Provider>) {
 
 #[tokio::test(start_paused = true)]
 async fn a_simulated_crash_exposes_a_function_that_charges_twice() {
-    #[distributed_lock(key = "order:<id>", idempotent = "24h", on_drop = finish)]
+    #[distributed_lock(key = "order:<id>", idempotent = "24h", skip(provider), on_drop = finish)]
     async fn pay_again(provider: Arc<Provider>, id: u32) -> Result<u32, PayError> {
         provider.charge().await
     }
@@ -429,6 +429,7 @@ async fn daily_retries_do_not_rerun_the_work_during_the_keep_doubt_period() {
         global,
         ttl = "1s",
         idempotent = "2s",
+        skip(provider),
         at_most_once,
         keep_doubt = "365d"
     )]

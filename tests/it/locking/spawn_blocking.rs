@@ -38,7 +38,7 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
 
 #[tokio::test]
 async fn a_call_returns_its_result_during_a_store_outage_while_a_blocking_closure_still_runs() {
-    #[distributed_lock(key = "k", global, ttl = "10m", idempotent = "1h", lease = lease)]
+    #[distributed_lock(key = "k", global, ttl = "10m", idempotent = "1h", skip(store, body), lease = lease)]
     async fn start(store: &TestStore, body: Body) -> Result<u32, LockError> {
         drop(block(&lease, body));
         store.fail(u32::MAX);

@@ -28,7 +28,7 @@ impl App {
         )
     }
 
-    #[once(key = "order:<id>", manager = self.locks, recover = self.find(), settle = "20s", idempotent = "24h")]
+    #[once(key = "order:<id>", manager = self.locks, recover = self.find(), settle = "20s", idempotent = "24h", skip(self))]
     async fn pay(self: Arc<Self>, id: u64) -> Result<u32, LockError> {
         tokio::task::yield_now().await;
         reenter(id).await?;

@@ -1,13 +1,12 @@
-//! Tests that `idempotent` works with an `impl Trait` return type, which isn't a `Result` and can't
-//! be named.
+//! Tests that `idempotent` works with an `impl Trait` in the return type, which can't be named.
 
-use distlock::distributed_lock;
+use distlock::{LockError, distributed_lock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-#[distributed_lock(key = "label:<id>", idempotent = "24h", or_else = |_| 0)]
-async fn label(id: u32) -> impl Serialize + DeserializeOwned {
-    id
+#[distributed_lock(key = "label:<id>", idempotent = "24h")]
+async fn label(id: u32) -> Result<impl Serialize + DeserializeOwned, LockError> {
+    Ok(id)
 }
 
 fn main() {

@@ -72,11 +72,11 @@ async fn generic<T: Serialize + Send + 'static>(id: u64, item: T, note: impl Ser
 
 #[once(
     key = "order:<id>", idempotent = "7d", keep_doubt = "30d", wait = Duration::from_secs(1), on_drop = cancel,
-    fingerprint = currency, skip(database, cents), name = "pay", at_most_once, or_else = |_| 0, lease = lease,
+    fingerprint = currency, skip(database, cents), name = "pay", at_most_once, or_else = |_| Ok(0), lease = lease,
 )]
-async fn with_other_defaults(database: &Database, id: &str, currency: &str, cents: u64) -> u64 {
+async fn with_other_defaults(database: &Database, id: &str, currency: &str, cents: u64) -> Result {
     let _: (&Database, bool) = (database, lease.is_held());
-    cents
+    Ok(cents)
 }
 
 #[once(key = "order:<id>", blocking, manager = locks, idempotent = "24h")]
@@ -132,7 +132,7 @@ pub struct Shop {
 }
 
 impl Shop {
-    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", idempotent = "24h")]
+    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", idempotent = "24h", skip(self))]
     async fn by_arc(self: Arc<Self>, id: u64, cents: u64) -> Result {
         Ok(cents)
     }
@@ -154,7 +154,7 @@ trait Pay {
 
 #[async_trait]
 impl Pay for Shop {
-    #[once(key = "order:<id>", idempotent = "24h")]
+    #[once(key = "order:<id>", idempotent = "24h", skip(self))]
     async fn pay(self: Arc<Self>, Path(id): Path<u64>, Payment { cents, .. }: Payment, _: Database) -> Result {
         Ok(cents)
     }

@@ -100,18 +100,18 @@ pub struct Shop<P> {
 }
 
 impl<P: Provider> Shop<P> {
-    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", idempotent = "24h")]
+    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", idempotent = "24h", skip(self))]
     async fn shared(&self, id: &str, cents: u64) -> Result {
         Ok(self.provider.charge() + cents)
     }
 
-    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", or_else = Err, idempotent = "24h")]
+    #[once(key = "order:<id>", manager = self.locks, recover = self.find(id), settle = "20s", or_else = Err, idempotent = "24h", skip(self))]
     async fn exclusive(&mut self, id: &str, cents: u64) -> Result {
         self.locks = LockManager::in_memory();
         Ok(cents)
     }
 
-    #[once(key = "order:<id>", idempotent = "24h")]
+    #[once(key = "order:<id>", idempotent = "24h", skip(self))]
     fn boxed<'a>(&'a self, id: &'a str) -> Pin<Box<dyn Future<Output = Result> + Send + 'a>> {
         Box::pin(async move { Ok(self.provider.charge() + id.len() as u64) })
     }
@@ -125,7 +125,7 @@ impl<P: Provider> Shop<P> {
 trait Payments {
     async fn pay(&self, connection: &mut Connection, id: &str, cents: u64) -> Result;
 
-    #[once(key = "refund:<id>", idempotent = "24h")]
+    #[once(key = "refund:<id>", idempotent = "24h", skip(self))]
     async fn refund(&self, id: &str) -> Result {
         self.pay(&mut Connection(1), id, 0).await
     }
@@ -133,7 +133,7 @@ trait Payments {
 
 #[async_trait]
 impl<P: Provider> Payments for Shop<P> {
-    #[once(key = "order:<id>", skip(connection), recover = find_charge(connection, id), settle = "20s", idempotent = "24h")]
+    #[once(key = "order:<id>", skip(self, connection), recover = find_charge(connection, id), settle = "20s", idempotent = "24h")]
     async fn pay(&self, connection: &mut Connection, id: &str, cents: u64) -> Result {
         connection.0 += cents;
         Ok(self.provider.charge())
@@ -147,12 +147,12 @@ trait Native {
 }
 
 impl<P: Provider> Native for Shop<P> {
-    #[once(key = "mail:<id>", recover = self.find(id), settle = "20s", idempotent = "24h")]
+    #[once(key = "mail:<id>", recover = self.find(id), settle = "20s", idempotent = "24h", skip(self))]
     async fn send(&self, id: &str) -> Result {
         Ok(self.provider.charge())
     }
 
-    #[once(key = "user:<id>", idempotent = "24h")]
+    #[once(key = "user:<id>", idempotent = "24h", skip(self))]
     fn create(&self, id: &str) -> impl Future<Output = Result> + Send {
         self.send(id)
     }

@@ -155,7 +155,7 @@ impl Shop {
         Ok(id)
     }
 
-    #[once(key = "borrowing:<id>", idempotent = "24h")]
+    #[once(key = "borrowing:<id>", idempotent = "24h", skip(self))]
     pub async fn borrowing(&self, id: u64, large: &bool) -> Paid {
         if *large {
             return Ok(id + 1);

@@ -30,7 +30,7 @@ fn stacked(id: u64) -> Pin<Box<dyn Future<Output = Result<u64, PayError>> + Send
 }
 
 impl Shop {
-    #[once(key = "order:<id>", manager = self.locks, skip(order), idempotent = "24h")]
+    #[once(key = "order:<id>", manager = self.locks, skip(self, order), idempotent = "24h")]
     async fn borrowing(&self, id: &str, order: &Order) -> Result<u64, PayError> {
         let _ = (&self.locks, id);
         Ok(order.cents)

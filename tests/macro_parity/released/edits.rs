@@ -1,7 +1,7 @@
 //! The edits that the changelog's upgrade steps ask of the last release's programs.
 //!
 //! Most announcements excuse the errors that name their item. That would be too lenient for an item
-//! such as `once`, which most programs use and many errors name. For such an item, we make the edit
+//! such as `skip`, which many errors name. For such an item, we make the edit
 //! that a user would make, and excuse no error.
 
 /// An edit that one upgrade step asks for.
@@ -13,20 +13,40 @@ pub(super) struct Edit {
 
 pub(super) const EDITS: &[Edit] = &[
     Edit {
-        item: "once",
-        apply: add_windows,
+        item: "skip",
+        apply: skip_receivers,
     },
     Edit {
-        item: "retry_overrides_wait",
+        item: "idempotent",
         apply: |code| {
-            let both = r#"retry = 3, wait = "1s""#;
-            code.replace(both, &format!("{both}, allow(retry_overrides_wait)"))
+            let replace = |code: String, (old, new): &(&str, &str)| code.replace(old, new);
+            RESULTS.iter().fold(code.to_owned(), replace)
         },
     },
-    Edit {
-        item: "LockRequest::idempotent",
-        apply: |code| code.replace(".idempotent(DAY)", r#".idempotent(DAY).name("seat")"#),
-    },
+];
+
+/// The replacements that wrap a function's type and values in a `Result`.
+const RESULTS: &[(&str, &str)] = &[
+    (
+        "or_else = |_| 0)]\nasync fn label",
+        "or_else = |_| Err(()))]\nasync fn label",
+    ),
+    (
+        "-> impl Serialize + DeserializeOwned {\n    id",
+        "-> Result<impl Serialize + DeserializeOwned, ()> {\n    Ok(id)",
+    ),
+    (
+        "at_most_once, or_else = |_| 0,",
+        "at_most_once, or_else = |_| Ok(0),",
+    ),
+    (
+        "currency: &str, cents: u64) -> u64",
+        "currency: &str, cents: u64) -> Result",
+    ),
+    (
+        "lease.is_held());\n    cents",
+        "lease.is_held());\n    Ok(cents)",
+    ),
 ];
 
 /// Calls of the last release's builder, which none of its examples makes with a saved result.
@@ -38,26 +58,34 @@ pub(super) const BUILDER: &str = r#"
 
     async fn reserve(locks: &LockManager) -> Result<u32, LockError> {
         locks.lock("seat:1").run(async { Ok::<_, LockError>(()) }).await?;
-        locks.lock("seat:1").idempotent(DAY).fingerprint(&7).run(async { Ok(7) }).await
+        locks.lock("seat:1").idempotent(DAY).name("seat").fingerprint(&7).run(async { Ok(7) }).await
     }
 
     fn main() {}
 "#;
 
-/// Adds the last release's default window to each `#[once]` that has none.
-fn add_windows(code: &str) -> String {
-    let mut edited = String::new();
-    for part in code.split_inclusive(")]") {
-        let attribute = ["#[once(", "#[distlock::once("]
-            .iter()
-            .find_map(|start| Some(part.find(start)? + start.len()));
+/// Adds `self` to `skip(..)` in each `#[once]` on a method.
+fn skip_receivers(code: &str) -> String {
+    let mut parts = code.split("#[once(");
+    let mut edited = parts.next().unwrap_or_default().to_owned();
 
-        match attribute.map(|start| part.split_at(start)) {
-            Some((before, arguments)) if !arguments.contains("idempotent") => {
-                edited.extend([before, r#"idempotent = "24h", "#, arguments]);
-            }
-            _ => edited.push_str(part),
-        }
+    for part in parts {
+        let (attribute, function) = part.split_once("fn ").unwrap();
+        let (_, parameters) = function.split_once('(').unwrap();
+        let is_method = parameters
+            .split([',', ')'])
+            .next()
+            .unwrap()
+            .contains("self");
+
+        let attribute = if !is_method || attribute.contains("skip(self") {
+            attribute.to_owned()
+        } else if attribute.contains("skip(") {
+            attribute.replace("skip(", "skip(self, ")
+        } else {
+            format!("skip(self), {attribute}")
+        };
+        edited.extend(["#[once(", &attribute, "fn ", function]);
     }
     edited
 }

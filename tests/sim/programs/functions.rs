@@ -48,10 +48,12 @@ impl Attribute {
 //     #[once(key = call.key(0), idempotent = call.level(0).idempotent)]
 //     #[distributed_lock(key = call.key(1), on_lost = finish)]
 //     async fn f1(call: Call, amount: usize) -> Returned { call.body().await }
+//
+// The parameters' real names start with `_`, so that a row may leave them out of its fingerprint.
 macro_rules! rows {
     ($($name:ident: $shape:ident $([$($word:tt)*])+;)*) => {
         $(function! {
-            ($name $shape call amount) []
+            ($name $shape _call _amount) []
             [(0 _lease0 _token0) (1 _lease1 _token1) (2 _lease2 _token2)]
             $([$($word)*])+
         })*
@@ -109,9 +111,7 @@ macro_rules! arguments {
             $head
             [$($done)* #[$kind(
                 $($argument)*
-                allow(
-                    parameter_is_ignored, retry_overrides_wait, first_key_may_vary, manager_is_missing
-                ),
+                allow(retry_overrides_wait, first_key_may_vary, manager_is_missing),
                 crate = facade
             )]]
             $($rest)*

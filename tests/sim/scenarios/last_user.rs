@@ -27,7 +27,7 @@ async fn pay(locks: &LockManager, receipt: u32) -> Result<u32, LockError> {
 }
 
 /// Like `pay`, for a function that has a second lock attribute below its idempotent one.
-#[distlock::distributed_lock(key = "k", global, idempotent = KEEP, name = "pay", manager = locks, crate = facade)]
+#[distlock::distributed_lock(key = "k", global, idempotent = KEEP, skip(function), name = "pay", manager = locks, crate = facade)]
 #[distlock::distributed_lock(key = "inner", global, manager = locks, crate = facade)]
 async fn pay_with_inner_lock(
     locks: &LockManager,

@@ -7,9 +7,4 @@ async fn pay(id: u64) -> Result<Receipt, LockError> {
     Ok(Receipt(id))
 }
 
-#[distributed_lock(key = "label:<id>", idempotent = "24h", or_else = |_| Receipt(0))]
-async fn label(id: u64) -> Receipt {
-    Receipt(id)
-}
-
 fn main() {}

@@ -65,7 +65,7 @@ impl Order {
         Ok(id)
     }
 
-    #[once(key = "order:<id>", idempotent = "24h")]
+    #[once(key = "order:<id>", idempotent = "24h", skip(self))]
     async fn is_a_service(self: Arc<Self>, id: u64) -> Result<u64, LockError> {
         Ok(id)
     }
@@ -83,14 +83,9 @@ async fn has_the_id_of_a_refund(order: u64, refund_request_id: u64) -> Result<u6
     Ok(order)
 }
 
-#[distributed_lock(key = "order:<id>", idempotent = "24h", skip(request_id))]
+#[distributed_lock(key = "order:<id>", idempotent = "24h", skip(request_id, log))]
 async fn skips(id: u64, request_id: u64, _unused: u64, log: &mut String) -> Result<bool, LockError> {
     Ok(true)
-}
-
-#[distributed_lock(key = "order:<id>", idempotent = "24h", fingerprint = ())]
-async fn compares_nothing(id: u64, cents: u64) -> Result<u64, LockError> {
-    Ok(id)
 }
 
 #[once(key = "report:<now>", definite = _ if true, recover = find_charge(now), settle = Duration::ZERO, idempotent = "24h")]

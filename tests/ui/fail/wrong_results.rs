@@ -35,7 +35,7 @@ async fn saves_its_failure(id: u64) -> bool {
     false
 }
 
-#[distributed_lock(key = "order:<id>", idempotent = "24h")]
+#[distributed_lock(key = "order:<id>", idempotent = "24h", skip(transaction))]
 async fn survives_a_rollback(transaction: &mut Transaction<'_>, id: u64) -> Result<u64, LockError> {
     Ok(id)
 }

@@ -1,5 +1,10 @@
 //! The marks of attempts that have failed or crashed, and what an operator does about them.
 
+#![allow(
+    clippy::used_underscore_binding,
+    reason = "the first releases with marks don't have `skip`"
+)]
+
 use std::fmt;
 use std::future::pending;
 use std::pin::Pin;
@@ -68,8 +73,8 @@ pub(crate) async fn start_charges(locks: &LockManager) {
 }
 
 #[distributed_lock(key = "refund:<id>", idempotent = "24h", wait = "10m", at_most_once, definite = Error::Declined)]
-pub(super) async fn refund(id: u32, outcome: Result<(), Error>) -> Result<String, Error> {
-    outcome?;
+pub(super) async fn refund(id: u32, _outcome: Result<(), Error>) -> Result<String, Error> {
+    _outcome?;
     Ok(signed("refunded"))
 }
 
@@ -80,9 +85,9 @@ pub(super) async fn refund(id: u32, outcome: Result<(), Error>) -> Result<String
 pub(crate) async fn charge(
     id: u32,
     cents: u32,
-    request: Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>,
+    _request: Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>,
 ) -> Result<String, Error> {
-    request.await?;
+    _request.await?;
     Ok(signed("charged"))
 }
 

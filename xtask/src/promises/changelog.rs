@@ -7,7 +7,7 @@
 //! `tests/macro_parity` includes this file, so it can't import anything from this crate.
 
 /// The most recent commit that we treat as a release.
-pub(crate) const RELEASED: &str = "c90beb6f";
+pub(crate) const RELEASED: &str = "811a8fcb";
 
 const MARKER: &str = "Affects:";
 

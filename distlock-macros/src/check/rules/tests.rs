@@ -10,67 +10,13 @@ use crate::kind::Kind;
 
 /// Ordinary, correct functions, which must compile without any confirmation.
 const ORDINARY: &[&str] = &[
-    r#"#[lock(key = "export:<id>", I)] fn export(id: u64, attempt: u32) { log(attempt) }"#,
-    // Handlers
-    r#"#[lock(key = "order:<id>", I)] fn ship(State(app): State<App>, Path(id): Path<u64>) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(State(url): State<String>, id: Path<u64>) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(db: web::Data<PgPool>, req: HttpRequest, id: u64) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(headers: HeaderMap, req: Request<Body>, id: u64) {}"#,
-    r#"#[lock(key = "order:<id>", I, fingerprint = body)] fn pay(id: u64, Json(body): Json<Pay>) {}"#,
-    r#"#[lock(key = "order:<req.order>", I)] fn ship(req: ShipRequest) { ship(req.order, &req) }"#,
-    "#[lock(key = req.key(), I)] fn refund(req: RefundRequest) { pay(req.cents) }",
-    r#"#[lock(key = "a:<req.id>", I)] fn ship(req: ShipRequest) { log(req.trace_id) }"#,
-    r#"#[lock(key = "a:<req.id>", I, fingerprint = req.cents)] fn pay(req: PayRequest) { req.card }"#,
-    r#"#[once(key = "order:<body.id>", I, skip(app))] fn pay(app: App, body: Pay) { body.cents }"#,
-    r#"#[once(key = "order:<id>", I, fingerprint = cents)]
-       fn pay(db: PgPool, State(shop): State<Shop>, bank: Arc<dyn Bank>, id: u64, cents: u64) {}"#,
-    // Consumers
-    r#"#[lock(key = "event:<event.id>", I)] fn handle(Json(event): Json<Paid>) { event.amount }"#,
-    r#"#[lock(key = "event:<id>", I)] fn handle(id: String, Json(body): Json<StripeEvent>) {}"#,
-    r#"#[lock(key = "message:<id>", I)] fn handle(id: &str, body: &[u8], redelivered: bool) {}"#,
-    r#"#[lock(key = "message:<id>", I)] fn handle(id: u64, delivery_tag: u64, request_id: Uuid) {}"#,
-    r#"#[lock(key = "receipt:<order.id>", I)] fn mail(order: &Order) { send(order.total) }"#,
-    // Parameters that don't describe the work
-    r#"#[lock(key = "order:<id>", I)] fn ship(db: &PgPool, config: &Config, id: u64, _a: u8) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(id: u64, log: &mut Vec<String>, verbose: bool) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(id: u64, prices: &PriceService, total: &AtomicU64) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(id: u64, queue: Sender<ShipCommand>) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(id: u64, queue: Arc<Mutex<Vec<ShipCommand>>>) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(id: u64, bus: &Bus<ShipCommand>, dir: &Path) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(id: u64, base_url: &str, api_key: &str) {}"#,
-    r#"#[lock(key = "order:<id>", I)] fn ship(id: u64, a: &CreateOrderUseCase, b: UpdateHandler) {}"#,
-    r#"#[lock(key = "order:<id>", I, manager = locks_of(tenant))] fn ship(tenant: u32, id: u64) {}"#,
-    r#"#[lock(key = "order:<id>", I, ttl = seconds(ttl))] fn ship(id: u64, ttl: u64) {}"#,
-    r#"#[lock(key = "stock:<id>", I, or_else = |_| guess)] fn stock(id: u64, guess: u32) -> u32 { 1 }"#,
-    r#"#[lock(key = "welcome:<user>", I)] #[distributed_lock(key = "mail", global, permits = limit)]
-       fn welcome(user: u64, limit: u32) {}"#,
-    r#"#[lock(key = "order:<id>")] fn refund(id: u64, cents: u64) {}"#,
-    // Methods
-    r#"#[once(key = "order:<id>", I)] fn pay(&self, id: u64) { self.bank.pay(id, self.fee_cents) }"#,
-    r#"#[once(key = "order:<id>", I)] fn pay(self: Arc<Self>, id: u64) { spawn(work(self)) }"#,
-    r#"#[once(key = "order:<self.tenant>:<id>", I)] fn pay(&self, id: u64) { self.send(self.from) }"#,
-    r#"#[once(key = "order:<id>", I)]
-       fn pay(self, id: u64) { self.stripe.charge(id, &self.pool, &self.api_key); self.log() }"#,
-    r#"#[once(key = "seed:<self.tenant>", I)] fn seed(&self) { seed(&self.db, self.tenant) }"#,
-    r#"#[once(key = "welcome:<self.id>", I)] fn welcome(&self) { mail(&self.email) }"#,
-    r#"#[once(key = "order:<self>", I)] fn ship(self) { ship(self.0) }"#,
-    r#"#[once(key = "order:<self.id>", I, fingerprint = self.cents)] fn pay(self) { self.cents }"#,
-    r#"#[lock(key = "seed:<self.id>", I)] fn seed(&self) { let __self = self; __self.db.seed() }"#,
-    // Answers
-    r#"#[lock(key = "fraud:<id>", I, or_else = |_| false)] fn is_fraud(id: u64) -> bool { ask(id) }"#,
-    r#"#[lock(key = "user:<id>", I, or_else = |_| false)] fn user_exists(id: u64) -> bool { ask(id) }"#,
-    r#"#[lock(key = "fraud:<id>", I, or_else = |_| true)] fn screen(id: u64) -> bool { ask(id) }"#,
-    r#"#[lock(key = "fraud:<id>", I, or_else = deny)] fn screen(id: u64) -> bool { score(id) > 80 }"#,
-    r#"#[lock(key = "order:<id>", I)] fn pay(id: u64) -> Result<bool, Error> { Ok(false) }"#,
-    r#"#[lock(key = "user:<id>", I, or_else = |_| None)]
-       fn find(id: u64) -> Option<User> { warm().await.ok(); users().get(id) }"#,
     // Transactions
     r#"#[lock(key = "account:<id>")] fn book(id: u64, transaction: &Transaction) {}"#,
     r#"#[lock(key = "account:<tx.account>")] fn book(tx: &mut Transaction<'_>) { add(tx.amount) }"#,
-    r#"#[lock(key = "payment:<tx.hash>", I)] fn book(tx: &Transaction<'_>) { send(tx) }"#,
+    r#"#[lock(key = "payment:<tx.hash>", I, skip(tx))] fn book(tx: &Transaction<'_>) { send(tx) }"#,
     r#"#[once(key = "payment:<id>", I)] fn book(id: u64, tx: &Transaction<'_>) { send(tx) }"#,
-    r#"#[lock(key = "order:<id>", I)] fn pay(id: u64, tx: Transaction<'_>) { tx.commit() }"#,
-    r#"#[lock(key = "order:<id>", I, lease = lease)] fn pay(id: u64, tx: &mut Transaction<'_>) {}"#,
+    r#"#[lock(key = "order:<id>", I, skip(tx))] fn pay(id: u64, tx: Transaction<'_>) { tx.commit() }"#,
+    r#"#[lock(key = "order:<id>", I, skip(tx), lease = lease)] fn pay(id: u64, tx: &mut Transaction<'_>) {}"#,
     r#"#[lock(key = "mail:<id>", min_hold = "1h")] fn remind(id: u64, tx: &mut Transaction<'_>) {}"#,
     // Keys
     "#[once(keys = sorted_vec, I)] fn reserve(sorted_vec: Vec<String>) {}",
@@ -104,56 +50,9 @@ const ORDINARY: &[&str] = &[
 /// Each rule, with functions that break only that rule.
 const WRONG: &[(&str, &[&str])] = &[
     (
-        "parameter_is_ignored",
-        &[
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, cents: u64) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, sum: Option<Decimal>) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, sum: &Money<'_, Euro>) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, amount: Euros) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, dry_run: bool) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, lines: Vec<LineItem>) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, seats: &[u32]) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, to: impl Into<String>) {}"#,
-            r#"#[lock(key = "order:<id>", I)] fn create(id: u64, order: NewOrder) {}"#,
-            r#"#[lock(key = "report:<id>", I)] fn report(id: u64, day: NaiveDate) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, req: &RefundRequest) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, req: Request<RefundRequest>) {}"#,
-            r#"#[lock(key = "refund:<id>", I)] fn refund(id: u64, Json(payload): Json<Refund>) {}"#,
-            r#"#[lock(key = "a:<id>", I)] fn refund(Json(Refund { id, sum }): Json<Refund>) {}"#,
-            r#"#[lock(key = "a:<req.order>", I)] fn refund(req: RefundRequest) { pay(req.cents) }"#,
-            r#"#[lock(key = "a:<id>", I, or_else = |_| cents)] fn pay(id: u8, cents: u8) { cents }"#,
-            r#"#[once(key = "a:<id>", I, fingerprint = tip)] fn pay(id: u64, tip: u8, cart: Cart) {}"#,
-            r#"#[lock(key = "a:<id>", I)] #[distributed_lock(key = "b:<to>")] fn pay(id: u8, to: u8) {}"#,
-        ],
-    ),
-    (
-        "receiver_is_ignored",
-        &[
-            r#"#[once(key = "order:<self.id>", I)] fn pay(self: Arc<Self>) { pay(self.total) }"#,
-            r#"#[once(key = "order:<self.id>", I)] fn pay(&self) { BANK.pay(self) }"#,
-            r#"#[once(key = "order:<self.id>", I)] fn pay(&self) { self.charge() }"#,
-            r#"#[once(key = "order:<self>", I)] fn pay(&self) { pay(self.cents) }"#,
-            r#"#[once(key = "move:<self.order>", I)] fn send(&self) { send(self.to.clone()) }"#,
-            r#"#[once(key = "order:<id>", I)] fn pay(self, id: u64) { pay(self.sum) }"#,
-            r#"#[once(key = "order:<id>", I)] fn pay(&self, id: u64) { pay(self.amount.get()) }"#,
-            r#"#[once(key = "order:<id>", I)] fn pay(&self, id: u64) { self.amount == LIMIT }"#,
-            r#"#[lock(key = "order:<self.id>", I)] fn pay(&self) { pay(self.cents) }"#,
-            r#"#[once(key = "a:<self.id>", I)] fn pay(&self) { let __self = self; __self.cents }"#,
-        ],
-    ),
-    (
-        "failure_is_saved",
-        &[
-            r#"#[lock(key = "a:<id>", I, or_else = |_| false)] fn send(id: u64) -> bool { send(id) }"#,
-            r#"#[lock(key = "a:<id>", I, or_else = |_| false)] fn issue(id: u8) -> bool { a == 200 }"#,
-            r#"#[lock(key = "a:<id>", I, or_else = |_| None)]
-               fn pay(id: u64) -> Option<u64> { charge(id).await.ok() }"#,
-        ],
-    ),
-    (
         "result_survives_rollback",
         &[
-            r#"#[lock(key = "order:<id>", I)] fn pay(id: u64, tx: &Transaction<'_>) { tx.query() }"#,
+            r#"#[lock(key = "order:<id>", I, skip(tx))] fn pay(id: u64, tx: &Transaction<'_>) { tx.query() }"#,
             r#"#[once(key = "order:<id>", I, skip(tx))] fn pay(id: u64, tx: &mut PgTransaction<'_>) {}"#,
         ],
     ),
@@ -180,7 +79,9 @@ const WRONG: &[(&str, &[&str])] = &[
     ),
     (
         "manager_is_missing",
-        &["#[lock(key = a, I)] #[distributed_lock(key = a, manager = t)] fn pay(t: M, a: &str) {}"],
+        &[
+            "#[lock(key = a, I, skip(t))] #[distributed_lock(key = a, manager = t)] fn pay(t: M, a: &str) {}",
+        ],
     ),
     (
         "first_key_may_vary",
@@ -297,7 +198,7 @@ fn a_misspelled_name_breaks_no_rule() {
     for code in [
         r#"#[lock(key = "order:<idd>", I)] fn pay(id: u64) {}"#,
         r#"#[lock(key = "order:<id>", I, fingerprnt = cents)] fn pay(id: u64, cents: u64) {}"#,
-        r#"#[lock(key = "order:<id>", I, allow(parameter_ignored))] fn pay(id: u64, cents: u64) {}"#,
+        r#"#[lock(key = "order:<id>", I, allow(job_replayed))] fn pay(id: u64, cents: u64) {}"#,
         r#"#[once(key = "order:<id>", idempotnt = "7d")] fn pay(id: u64) {}"#,
     ] {
         assert_eq!(errors(&expand(code, "")).len(), 1, "{code}");
@@ -305,7 +206,7 @@ fn a_misspelled_name_breaks_no_rule() {
 }
 
 /// Expands the first attribute of `code`, with `more` arguments before its own.
-fn expand(code: &str, more: &str) -> TokenStream {
+pub(in crate::check) fn expand(code: &str, more: &str) -> TokenStream {
     let code = code
         .replace(", I", r#", idempotent = "7d""#)
         .replace(" fn ", " async fn ");
@@ -321,7 +222,7 @@ fn expand(code: &str, more: &str) -> TokenStream {
     attribute(kind, arguments, item.parse().unwrap())
 }
 
-fn errors(expanded: &TokenStream) -> Vec<String> {
+pub(in crate::check) fn errors(expanded: &TokenStream) -> Vec<String> {
     let code = expanded.to_string();
     let errors = code.split("compile_error !").skip(1);
     errors

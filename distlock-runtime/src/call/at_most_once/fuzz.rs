@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::format::{OwnMark, StoredMark};
 use crate::LockError;
-use crate::call::saved::{Plain, SavedCall, to_json};
+use crate::call::saved::{SavedCall, saving, to_json};
 use crate::request::{Identity, Request};
 
 /// Parses `text` as a result record. If the record can be replayed, checks that it can also be
@@ -81,5 +81,5 @@ fn assert_resolves(text: &str, request: &Request, value: &Value) {
 }
 
 fn replay(record: &str, request: &Request) -> Result<Value, LockError> {
-    (Plain::new().saving().read)(record, request)
+    (saving().read)(record, request).flatten()
 }

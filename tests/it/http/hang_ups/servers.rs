@@ -40,7 +40,7 @@ pub(super) struct Shop {
 
 #[async_trait]
 impl Payments for Shop {
-    #[once(key = "order:<id>", skip(provider), manager = self.locks, idempotent = "24h")]
+    #[once(key = "order:<id>", skip(self, provider), manager = self.locks, idempotent = "24h")]
     async fn pay(&self, provider: &mut MultiplexedConnection, id: &str) -> Result<String, Failure> {
         let () = provider.incr(format!("begun:{id}"), 1).await?;
         if id.ends_with('0') {

@@ -43,21 +43,22 @@ async fn a_lower_fallback_leaves_an_interrupted_attempt_in_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_function_without_a_return_value_runs_after_a_lower_fallback() {
-    #[once(key = "mail", global, skip(runs), or_else = |_| (), idempotent = "24h")]
-    #[distributed_lock(key = "mailer", global, or_else = |_| ())]
-    async fn notify(runs: Arc<AtomicU32>) {
+async fn a_function_that_returns_no_value_runs_after_a_lower_fallback() {
+    #[once(key = "mail", global, skip(runs), or_else = |_| Ok(()), idempotent = "24h")]
+    #[distributed_lock(key = "mailer", global, or_else = |_| Ok(()))]
+    async fn notify(runs: Arc<AtomicU32>) -> Result<(), ()> {
         runs.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 
     let (_, locks, _) = start().await;
     let runs = Arc::<AtomicU32>::default();
     let mailer = locks.lock("mailer").acquire().await.unwrap();
-    locks.scope(notify(runs.clone())).await;
+    locks.scope(notify(runs.clone())).await.unwrap();
     mailer.release().await.unwrap();
 
-    locks.scope(notify(runs.clone())).await;
-    locks.scope(notify(runs.clone())).await;
+    locks.scope(notify(runs.clone())).await.unwrap();
+    locks.scope(notify(runs.clone())).await.unwrap();
     assert_eq!(runs.load(Ordering::Relaxed), 1);
 }
 
@@ -189,7 +190,7 @@ async fn a_lower_replay_is_saved_under_an_upper_key_that_is_not_in_doubt() {
 #[tokio::test(start_paused = true)]
 async fn a_lower_replay_completes_an_attempt_that_crashed_between_its_saves() {
     #[once(key = "ship", global, skip(store, mark), idempotent = "24h")]
-    #[distributed_lock(key = "request", global, idempotent = "1h")]
+    #[distributed_lock(key = "request", global, idempotent = "1h", skip(store, mark))]
     async fn ship(store: &TestStore, mark: &mut Option<String>) -> Result<u32, LockError> {
         *mark = store.result(Lock::new(MARK, "", SECOND)).await.unwrap();
         Ok(7)

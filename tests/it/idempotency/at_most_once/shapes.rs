@@ -34,18 +34,18 @@ async fn assert_recovers(call: impl AsyncFn() -> Paid) {
 
 #[tokio::test]
 async fn recover_can_borrow_parameters_that_the_body_owns() {
-    #[distributed_lock(key = "<order.0>", idempotent = "1h", recover = find(&order), settle = Duration::ZERO)]
+    #[distributed_lock(key = "<order.0>", idempotent = "1h", skip(order), recover = find(&order), settle = Duration::ZERO)]
     async fn owned(order: Order) -> Paid {
         drop(order);
         Err(PayError::Timeout)
     }
 
-    #[distributed_lock(key = "order:<id>", idempotent = "1h", recover = find(&order), settle = Duration::ZERO)]
+    #[distributed_lock(key = "order:<id>", idempotent = "1h", skip(order), recover = find(&order), settle = Duration::ZERO)]
     async fn pattern((id, order): (u32, Order)) -> Paid {
         Err(PayError::Timeout)
     }
 
-    #[distributed_lock(key = "found", global, idempotent = "1h", recover = take(&mut order, &lease), settle = Duration::ZERO, lease = lease)]
+    #[distributed_lock(key = "found", global, idempotent = "1h", skip(order), recover = take(&mut order, &lease), settle = Duration::ZERO, lease = lease)]
     async fn mutable(mut order: Order) -> Paid {
         lease.ensure_held()?;
         order.0.clear();
@@ -74,19 +74,19 @@ async fn recover_works_on_functions_that_return_a_future() {
 
     #[async_trait]
     impl Shop for Order {
-        #[distributed_lock(key = "order:<id>", idempotent = "1h", recover = find(&self), settle = Duration::ZERO, on_drop = finish)]
+        #[distributed_lock(key = "order:<id>", idempotent = "1h", skip(self), recover = find(&self), settle = Duration::ZERO, on_drop = finish)]
         async fn shared(self: Arc<Self>, id: u32) -> Paid {
             Err(PayError::Timeout)
         }
 
-        #[distributed_lock(key = "order:<id>", idempotent = "1h", recover = find(self), settle = Duration::ZERO)]
+        #[distributed_lock(key = "order:<id>", idempotent = "1h", skip(self), recover = find(self), settle = Duration::ZERO)]
         async fn exclusive(&mut self, id: u32) -> Paid {
             self.0.clear();
             Err(PayError::Timeout)
         }
     }
 
-    #[distributed_lock(key = "<order.0>", idempotent = "1h", recover = find(&order), settle = Duration::ZERO)]
+    #[distributed_lock(key = "<order.0>", idempotent = "1h", skip(order), recover = find(&order), settle = Duration::ZERO)]
     fn opaque(order: Order) -> impl Future<Output = Paid> + Send {
         drop(order);
         std::future::ready(Err(PayError::Timeout))
@@ -100,7 +100,7 @@ async fn recover_works_on_functions_that_return_a_future() {
 #[test]
 fn a_blocking_function_recovers_without_a_runtime() {
     #[distributed_lock(
-        key = "k", global, blocking, manager = locks, wait = "60s", idempotent = "1h",
+        key = "k", global, blocking, manager = locks, wait = "60s", idempotent = "1h", skip(returned),
         recover = Ok::<_, PayError>(None), settle = Duration::from_millis(50),
     )]
     fn pay(locks: &LockManager, returned: Paid) -> Paid {
@@ -120,7 +120,7 @@ fn a_blocking_function_recovers_without_a_runtime() {
 #[tokio::test]
 async fn definite_accepts_patterns_with_alternatives_or_a_match_guard() {
     #[distributed_lock(
-        key = "k", global, idempotent = "1h", at_most_once,
+        key = "k", global, idempotent = "1h", skip(error), at_most_once,
         definite = PayError::Declined | PayError::Lock(LockError::NotInstalled),
     )]
     async fn alternatives(error: PayError) -> Paid {

@@ -26,7 +26,7 @@ fn a_blocking_function_returns_an_in_doubt_error() {
 
 #[tokio::test(start_paused = true)]
 async fn the_result_is_saved_even_if_the_inner_lock_is_lost() {
-    #[distributed_lock(key = "order", global, idempotent = "1h")]
+    #[distributed_lock(key = "order", global, idempotent = "1h", skip(store, charges))]
     #[distributed_lock(key = "account", global)]
     async fn pay(store: &TestStore, charges: &AtomicU32) -> Result<u32, LockError> {
         store.lose("account");
@@ -47,7 +47,12 @@ async fn the_result_is_saved_even_if_the_inner_lock_is_lost() {
 /// released.
 #[tokio::test(start_paused = true)]
 async fn the_result_is_saved_if_the_call_is_interrupted_while_releasing_a_lock() {
-    #[distributed_lock(key = "order:<id>", idempotent = "1h", skip(receipt), at_most_once)]
+    #[distributed_lock(
+        key = "order:<id>",
+        idempotent = "1h",
+        skip(receipt, store),
+        at_most_once
+    )]
     #[distributed_lock(key = "account:<id>")]
     async fn pay(store: &TestStore, id: u32, receipt: u32) -> Result<u32, LockError> {
         store.delay(SECOND);
@@ -78,7 +83,13 @@ async fn the_result_is_saved_if_the_call_is_interrupted_while_releasing_a_lock()
 
 #[tokio::test(start_paused = true)]
 async fn a_nested_calls_result_is_saved_if_it_is_dropped_while_releasing_a_lock() {
-    #[distributed_lock(key = "order", global, idempotent = "1h", skip(receipt), at_most_once)]
+    #[distributed_lock(
+        key = "order",
+        global,
+        idempotent = "1h",
+        skip(receipt, store),
+        at_most_once
+    )]
     #[distributed_lock(key = "account", global)]
     async fn pay(store: &TestStore, receipt: u32) -> Result<u32, LockError> {
         store.delay(SECOND);
@@ -165,8 +176,8 @@ async fn a_retry_cannot_recover_if_its_fingerprint_does_not_match_on_the_inner_l
 
 #[tokio::test]
 async fn the_fallback_value_from_or_else_is_not_saved_when_a_key_is_in_doubt() {
-    #[distributed_lock(key = "order", global, idempotent = "1h", at_most_once, or_else = |_| Ok(0))]
-    #[distributed_lock(key = "account", global, idempotent = "1h")]
+    #[distributed_lock(key = "order", global, idempotent = "1h", skip(outcome), at_most_once, or_else = |_| Ok(0))]
+    #[distributed_lock(key = "account", global, idempotent = "1h", skip(outcome))]
     async fn pay(outcome: Result<u32, LockError>) -> Result<u32, LockError> {
         outcome
     }
@@ -215,11 +226,11 @@ async fn a_busy_inner_lock_does_not_emit_an_in_doubt_event() {
 #[tokio::test(start_paused = true)]
 async fn the_function_does_not_start_if_its_other_lock_is_lost_during_recovery() {
     #[distributed_lock(
-        key = "request:<request>", idempotent = "1h", skip(order),
+        key = "request:<request>", idempotent = "1h", skip(order, store),
         at_most_once, on_lost = finish,
     )]
     #[distributed_lock(
-        key = "order:<order>", idempotent = "1h", skip(request), wait = "1m",
+        key = "order:<order>", idempotent = "1h", skip(request, store), wait = "1m",
         recover = lose_the_request(store), settle = "1s",
     )]
     async fn pay(store: &TestStore, request: u32, order: u32) -> Result<u32, LockError> {

@@ -29,14 +29,14 @@ mod handlers {
     pub(super) struct BookRevenue;
 
     impl SendReceipt {
-        #[distributed_lock(key = "event:<id>", idempotent = "24h")]
+        #[distributed_lock(key = "event:<id>", idempotent = "24h", skip(self))]
         pub(super) async fn handle(&self, id: u32) -> Result<(), LockError> {
             Ok(())
         }
     }
 
     impl BookRevenue {
-        #[distributed_lock(key = "event:<id>", idempotent = "24h")]
+        #[distributed_lock(key = "event:<id>", idempotent = "24h", skip(self))]
         pub(super) async fn handle(&self, id: u32) -> Result<(), LockError> {
             Ok(())
         }
@@ -70,7 +70,7 @@ async fn functions_with_the_same_name_in_different_modules_do_not_share_results(
     .await;
 }
 
-#[distributed_lock(keys = items.iter().map(|item| format!("item:{item}")), idempotent = "24h", allow(first_key_may_vary))]
+#[distributed_lock(keys = items.iter().map(|item| format!("item:{item}")), idempotent = "24h", skip(items), allow(first_key_may_vary))]
 async fn reserve(items: &[u32]) -> Result<Vec<u32>, LockError> {
     Ok(items.to_vec())
 }
@@ -134,7 +134,7 @@ mod generic {
     pub(super) struct Worker<E>(pub(super) PhantomData<fn() -> E>);
 
     impl<E> Worker<E> {
-        #[distributed_lock(key = "event:<id>", idempotent = "24h")]
+        #[distributed_lock(key = "event:<id>", idempotent = "24h", skip(self))]
         pub(super) async fn handle(&self, id: u32) -> Result<(), LockError> {
             Ok(())
         }
@@ -146,7 +146,7 @@ mod generic {
     }
 
     pub(super) trait Handler: Sync {
-        #[distributed_lock(key = "event:<id>", idempotent = "24h")]
+        #[distributed_lock(key = "event:<id>", idempotent = "24h", skip(self))]
         async fn handle(&self, id: u32) -> Result<(), LockError> {
             Ok(())
         }

@@ -28,7 +28,7 @@ impl Shop {
         }
     }
 
-    #[distributed_lock(key = "order:<id>", idempotent = "24h", fingerprint = cents, manager = self.locks)]
+    #[distributed_lock(key = "order:<id>", idempotent = "24h", skip(self), fingerprint = cents, manager = self.locks)]
     async fn pay(&self, id: u32, cents: i64) -> Result<Receipt, LockError> {
         Ok(Receipt {
             number: self.work.clone().once_more().await?,
@@ -36,17 +36,12 @@ impl Shop {
         })
     }
 
-    #[distributed_lock(key = "report:<day>", idempotent = DAY, manager = self.locks)]
+    #[distributed_lock(key = "report:<day>", idempotent = DAY, skip(self), manager = self.locks)]
     async fn report(&self, day: u32) -> Result<(), LockError> {
         self.work.clone().once_more().await.map(drop)
     }
 
-    #[distributed_lock(key = "label:<id>", idempotent = "1s", or_else = |_| 0, manager = self.locks)]
-    async fn label(&self, id: u32) -> u32 {
-        self.work.clone().once_more().await.unwrap_or_default()
-    }
-
-    #[distributed_lock(key = "card:<id>", idempotent = "365days", or_else = |_| Err("locked"), manager = self.locks)]
+    #[distributed_lock(key = "card:<id>", idempotent = "365days", skip(self), or_else = |_| Err("locked"), manager = self.locks)]
     async fn card(&self, id: u32) -> Result<u32, &'static str> {
         match self.work.clone().once_more().await {
             Ok(1) => Err("declined"),
@@ -58,25 +53,26 @@ impl Shop {
     #[distributed_lock(
         keys = [format!("transfer:{id}"), format!("account:{from}"), format!("account:{to}")],
         idempotent = "24h", mode = write, wait = "10s", retry = 3, manager = self.locks,
+        skip(self),
         allow(retry_overrides_wait)
     )]
     async fn transfer(&self, id: u32, from: u32, to: u32) -> Result<u32, LockError> {
         self.work.clone().once_more().await
     }
 
-    #[distributed_lock(key = "boxed:<id>", idempotent = "24h", manager = self.locks)]
+    #[distributed_lock(key = "boxed:<id>", idempotent = "24h", skip(self), manager = self.locks)]
     fn boxed(&self, id: u32) -> Pin<Box<dyn Future<Output = Result<u32, LockError>> + Send + '_>> {
         Box::pin(self.work.clone().once_more())
     }
 
-    #[distributed_lock(key = "opaque:<id>", idempotent = "24h", manager = self.locks)]
+    #[distributed_lock(key = "opaque:<id>", idempotent = "24h", skip(self), manager = self.locks)]
     fn opaque(&self, id: u32) -> impl Future<Output = Result<u32, LockError>> {
         self.work.clone().once_more()
     }
 
     /// Takes two locks. The result is saved under the inner one.
     #[distributed_lock(key = "account:<account>", manager = self.locks)]
-    #[distributed_lock(key = "invoice:<id>", idempotent = "24h", skip(account), manager = self.locks)]
+    #[distributed_lock(key = "invoice:<id>", idempotent = "24h", skip(self, account), manager = self.locks)]
     async fn invoice(&self, account: u32, id: u32) -> Result<u32, LockError> {
         self.work.clone().once_more().await
     }
@@ -89,7 +85,7 @@ trait Till {
 
 #[async_trait]
 impl Till for Shop {
-    #[distributed_lock(key = "till:<id>", idempotent = "24h", manager = self.locks)]
+    #[distributed_lock(key = "till:<id>", idempotent = "24h", skip(self), manager = self.locks)]
     async fn take(&self, id: u32) -> Result<u32, LockError> {
         self.work.clone().once_more().await
     }
@@ -122,12 +118,6 @@ async fn a_function_that_returns_unit_runs_only_once() {
         shop.report(1).await.unwrap();
     }
     assert_eq!(shop.work.times(), 1);
-}
-
-#[tokio::test]
-async fn a_return_value_is_always_saved_if_its_type_is_not_result() {
-    let shop = Shop::open();
-    assert_eq!((shop.label(1).await, shop.label(1).await), (1, 1));
 }
 
 #[tokio::test]

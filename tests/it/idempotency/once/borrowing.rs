@@ -38,7 +38,7 @@ impl Shop {
         Ok(Some(9))
     }
 
-    #[once(key = "mail:<id>", idempotent = "24h")]
+    #[once(key = "mail:<id>", idempotent = "24h", skip(self))]
     async fn mail(&self, id: &str) -> Result<(), LockError> {
         self.step("mail").await;
         Ok(())
@@ -52,7 +52,7 @@ trait Payments {
 
 #[async_trait]
 impl Payments for Shop {
-    #[once(key = "order:<id>", skip(calls), recover = self.find_charge(), settle = "20s", idempotent = "24h")]
+    #[once(key = "order:<id>", skip(self, calls), recover = self.find_charge(), settle = "20s", idempotent = "24h")]
     async fn pay(&self, id: &str, calls: &mut u32) -> Result<u32, LockError> {
         *calls += 1;
         self.step("charge").await;

@@ -20,7 +20,7 @@ struct Shop {
 }
 
 impl Shop {
-    #[once(key = "order:<id>", recover = self.find_charge(), settle = "20s", idempotent = "24h")]
+    #[once(key = "order:<id>", recover = self.find_charge(), settle = "20s", idempotent = "24h", skip(self))]
     async fn pay(&self, id: u64) -> Result<(), LockError> {
         yield_now().await;
         self.charges.fetch_add(1, Ordering::Relaxed);

@@ -58,7 +58,7 @@ macro_rules! shop {
 
         #[async_trait::async_trait]
         impl Pay for Shop {
-            #[once(key = "order:<order>", recover = self.find_charge(order.clone()), settle = "20s", manager = self.locks, idempotent = "24h")]
+            #[once(key = "order:<order>", recover = self.find_charge(order.clone()), settle = "20s", manager = self.locks, idempotent = "24h", skip(self))]
             async fn pay(&self, order: OrderId) -> Result<String, LockError> {
                 self.provider.charge(order).await
             }
@@ -72,7 +72,7 @@ macro_rules! shop {
                 }
             }
 
-            #[once(key = "order:<order>", skip(_card), recover = self.find_charge(order.clone()), settle = "20s", manager = self.locks, idempotent = "24h")]
+            #[once(key = "order:<order>", skip(self, _card), recover = self.find_charge(order.clone()), settle = "20s", manager = self.locks, idempotent = "24h")]
             async fn pay_by<C>(&self, order: OrderId, _card: C) -> Result<String, LockError> {
                 self.provider.charge(order).await
             }

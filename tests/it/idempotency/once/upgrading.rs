@@ -39,15 +39,6 @@ async fn results_and_marks_survive_a_change_of_the_window_and_keep_their_expiry(
 
 #[tokio::test(start_paused = true)]
 async fn a_new_fingerprint_rejects_earlier_calls_until_their_results_expire_but_skip_does_not() {
-    #[distributed_lock(
-        key = "refund:<id>",
-        name = "refund",
-        idempotent = "24h",
-        allow(parameter_is_ignored)
-    )]
-    async fn confirmed(id: u64, cents: u64) -> Result<u64, LockError> {
-        Ok(cents)
-    }
     #[distributed_lock(key = "refund:<id>", name = "refund", idempotent = "24h", skip(cents))]
     async fn skipping(id: u64, cents: u64) -> Result<u64, LockError> {
         Ok(cents)
@@ -58,7 +49,7 @@ async fn a_new_fingerprint_rejects_earlier_calls_until_their_results_expire_but_
     }
 
     let (_, locks, _) = start().await;
-    locks.scope(confirmed(1, 500)).await.unwrap();
+    locks.scope(skipping(1, 500)).await.unwrap();
     assert_eq!(locks.scope(skipping(1, 900)).await.unwrap(), 500);
     let retry = locks.scope(comparing(1, 500)).await;
     assert!(is_other_request(&retry));
@@ -67,7 +58,7 @@ async fn a_new_fingerprint_rejects_earlier_calls_until_their_results_expire_but_
 
     // During the deployment, the old version doesn't repeat the new version's work either.
     locks.scope(comparing(2, 500)).await.unwrap();
-    assert!(is_other_request(&locks.scope(confirmed(2, 500)).await));
+    assert!(is_other_request(&locks.scope(skipping(2, 500)).await));
 
     sleep(DAY + SECOND).await;
     assert_eq!(locks.scope(comparing(1, 900)).await.unwrap(), 900);
@@ -79,16 +70,6 @@ struct Refund {
 }
 
 impl Refund {
-    #[once(
-        key = "refund:<self.order>",
-        name = "refund",
-        idempotent = "24h",
-        allow(receiver_is_ignored)
-    )]
-    async fn confirmed(&self) -> Result<u64, LockError> {
-        Ok(self.cents)
-    }
-
     #[once(
         key = "refund:<self.order>",
         name = "refund",
@@ -110,25 +91,9 @@ async fn comparing_fields_of_self_rejects_earlier_calls_but_skipping_self_does_n
     let (_, locks, _) = start().await;
     let refund = |cents| Refund { order: 1, cents };
 
-    locks.scope(refund(500).confirmed()).await.unwrap();
+    locks.scope(refund(500).skipping()).await.unwrap();
     assert_eq!(locks.scope(refund(900).skipping()).await.unwrap(), 500);
     assert!(is_other_request(
         &locks.scope(refund(500).comparing()).await
     ));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_saved_bool_can_be_read_after_the_function_wraps_it_in_a_result() {
-    #[once(key = "mail:<id>", name = "mail", idempotent = "24h", or_else = |_| false, allow(failure_is_saved))]
-    async fn before(id: u64) -> bool {
-        true
-    }
-    #[once(key = "mail:<id>", name = "mail", idempotent = "24h")]
-    async fn after(id: u64) -> Result<bool, LockError> {
-        Ok(false)
-    }
-
-    let (_, locks, _) = start().await;
-    assert!(locks.scope(before(1)).await);
-    assert!(locks.scope(after(1)).await.unwrap());
 }

@@ -8,7 +8,7 @@ use super::with_record;
 use crate::events::{capture_logs, logs_containing};
 use crate::fixture::LONG;
 
-#[distributed_lock(key = "k", global, idempotent = "1h", name = name, skip(receipt))]
+#[distributed_lock(key = "k", global, idempotent = "1h", name = name, skip(receipt, name))]
 async fn named(name: &'static str, receipt: impl Into<u32>) -> Result<u32, LockError> {
     Ok(receipt.into())
 }
@@ -21,7 +21,7 @@ async fn moved() -> Result<u32, LockError> {
 struct Shop<'a>(&'a u32);
 
 impl Shop<'_> {
-    #[distributed_lock(key = "k", global, idempotent = "1h")]
+    #[distributed_lock(key = "k", global, idempotent = "1h", skip(self))]
     async fn unnamed(&self) -> Result<u32, LockError> {
         Ok(*self.0)
     }

@@ -154,7 +154,7 @@ mod postgres {
     use super::*;
     use crate::fixture::Fixture;
 
-    #[distlock::distributed_lock(key = "k", global, idempotent = "1h", lease = lease, manager = store.locks)]
+    #[distlock::distributed_lock(key = "k", global, idempotent = "1h", skip(store), lease = lease, manager = store.locks)]
     async fn pay(store: &Fixture) -> Result<State, LockError> {
         let (mut client, paid) = (
             crate::stores::postgres::client(&store.url).await,

@@ -20,7 +20,7 @@ async fn edit(transaction: &mut sqlx::Transaction<'_, Postgres>, id: u32) -> Res
     postgres::sqlx_hold!(transaction, &lease).await
 }
 
-#[distributed_lock(key = "user:<id>", wait = FOREVER, idempotent = "1h", lease = lease)]
+#[distributed_lock(key = "user:<id>", wait = FOREVER, idempotent = "1h", skip(transaction), lease = lease)]
 async fn create(transaction: &tokio_postgres::Transaction<'_>, id: u32) -> Result<u32, LockError> {
     postgres::save(transaction, &lease, &id).await?;
     Ok(id)

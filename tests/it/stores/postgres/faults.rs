@@ -103,7 +103,7 @@ async fn fencing_tokens_increase_even_if_the_clock_is_set_back() {
     assert!(fencing_token(&locks).await > first);
 }
 
-#[distributed_lock(keys = ["account:<from>", "account:<to>"], idempotent = "24h", manager = locks)]
+#[distributed_lock(keys = ["account:<from>", "account:<to>"], idempotent = "24h", skip(runs), manager = locks)]
 async fn transfer(
     locks: &LockManager,
     from: u32,

@@ -21,7 +21,7 @@ const WRONG: &str =
     "SELECT FROM orders WHERE charged > 1 OR charged <> (SELECT count(*) FROM receipts WHERE receipts.id = orders.id)
     OR charged <> (SELECT count(*) FROM distlock_results WHERE key = 'order:' || orders.id)";
 
-#[distributed_lock(key = "order:<id>", ttl = SHORT_TTL, wait = "60s", idempotent = "24h", lease = lease, manager = locks)]
+#[distributed_lock(key = "order:<id>", ttl = SHORT_TTL, wait = "60s", idempotent = "24h", skip(client), lease = lease, manager = locks)]
 async fn pay(locks: &LockManager, client: &mut Client, id: i64) -> Result<i64, LockError> {
     let transaction = client.transaction().await.unwrap();
     postgres::hold(&transaction, &lease).await?;

@@ -14,7 +14,7 @@ use crate::calls::SHORT_TTL;
 
 /// Writes a receipt and saves it as the result in one transaction, then ends the transaction with
 /// the SQL statement in `end`.
-#[distributed_lock(key = "order:<id>", wait = "30s", idempotent = "24h", skip(receipt, end), lease = lease, manager = locks)]
+#[distributed_lock(key = "order:<id>", wait = "30s", idempotent = "24h", skip(receipt, end, client), lease = lease, manager = locks)]
 async fn pay(
     locks: &LockManager,
     client: &mut Client,
@@ -338,7 +338,7 @@ async fn a_result_saved_just_before_the_lock_is_acquired_is_replayed() {
 /// still running.
 #[tokio::test]
 async fn waiting_callers_see_the_result_once_the_transaction_commits() {
-    #[distributed_lock(key = "order:<id>", idempotent = "24h", lease = lease, manager = locks)]
+    #[distributed_lock(key = "order:<id>", idempotent = "24h", skip(client, started), lease = lease, manager = locks)]
     async fn pay_slowly(
         locks: &LockManager,
         client: &mut Client,
@@ -407,7 +407,7 @@ async fn saving_a_result_fails_if_the_call_is_not_idempotent() {
 #[case(IsolationLevel::Serializable)]
 #[tokio::test]
 async fn a_transaction_may_take_longer_than_the_lease(#[case] level: IsolationLevel) {
-    #[distributed_lock(key = "order:<id>", ttl = SHORT_TTL, idempotent = "24h", lease = lease, manager = locks)]
+    #[distributed_lock(key = "order:<id>", ttl = SHORT_TTL, idempotent = "24h", skip(client, level), lease = lease, manager = locks)]
     async fn work(
         locks: &LockManager,
         client: &mut Client,

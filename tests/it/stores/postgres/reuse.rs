@@ -39,7 +39,7 @@ async fn pack(transaction: &mut Transaction<'_>, id: u32) -> Result<(), LockErro
 }
 
 #[distributed_lock(key = "shop", global, wait = FOREVER)]
-#[distributed_lock(key = "order:<id>", idempotent = "1h", lease = lease)]
+#[distributed_lock(key = "order:<id>", idempotent = "1h", skip(transaction), lease = lease)]
 async fn bill(transaction: &mut Transaction<'_>, id: u32) -> Result<u32, LockError> {
     postgres::sqlx_save!(transaction, &lease, &id).await?;
     Ok(id)

@@ -117,7 +117,7 @@ pub(crate) async fn finish(
 }
 
 #[distributed_lock(
-    key = "<customer.key>", ttl = ttl(), wait = scaled_millis(2_000), idempotent = KEEP, at_most_once, lease = lease,
+    key = "<customer.key>", ttl = ttl(), wait = scaled_millis(2_000), idempotent = KEEP, skip(customer, plan), at_most_once, lease = lease,
     manager = customer.locks.clone()
 )]
 async fn once(customer: &Customer<'_>, plan: Plan<'_>) -> Result<String, ChargeError> {
@@ -125,7 +125,7 @@ async fn once(customer: &Customer<'_>, plan: Plan<'_>) -> Result<String, ChargeE
 }
 
 #[distributed_lock(
-    key = "<customer.key>", ttl = ttl(), wait = scaled_millis(2_000), idempotent = KEEP, recover = customer.find(), settle = scaled(SETTLE),
+    key = "<customer.key>", ttl = ttl(), wait = scaled_millis(2_000), idempotent = KEEP, skip(customer, plan), recover = customer.find(), settle = scaled(SETTLE),
     definite = ChargeError::Declined, lease = lease, manager = customer.locks.clone()
 )]
 async fn recovered(customer: &Customer<'_>, plan: Plan<'_>) -> Result<String, ChargeError> {

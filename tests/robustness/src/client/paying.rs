@@ -25,7 +25,7 @@ pub(super) async fn pay(worker: &Worker, order: u32, work: Work) -> Result<Strin
 }
 
 #[distributed_lock(
-    key = "order:<order>", ttl = ttl(), wait = wait(), idempotent = KEEP, fingerprint = order, lease = lease,
+    key = "order:<order>", ttl = ttl(), wait = wait(), idempotent = KEEP, skip(worker, work), fingerprint = order, lease = lease,
     manager = worker.locks.clone()
 )]
 async fn waited(worker: &Worker, order: u32, work: Work) -> Result<String, LockError> {
@@ -33,7 +33,7 @@ async fn waited(worker: &Worker, order: u32, work: Work) -> Result<String, LockE
 }
 
 #[distributed_lock(
-    key = "order:<order>", ttl = ttl(), retry = 20, backoff = backoff(60), idempotent = KEEP, fingerprint = order, lease = lease,
+    key = "order:<order>", ttl = ttl(), retry = 20, backoff = backoff(60), idempotent = KEEP, skip(worker, work), fingerprint = order, lease = lease,
     manager = worker.locks.clone()
 )]
 async fn tried(worker: &Worker, order: u32, work: Work) -> Result<String, LockError> {
