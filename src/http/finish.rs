@@ -13,10 +13,10 @@ use crate::{FinishOnDrop, finish_on_drop};
 /// Without it, the server drops the function partway through. The lock is then released while a
 /// statement may still be running, and a `#[once]` function that borrows leaves its key in doubt.
 ///
-/// With the layer, a running function continues until its `max_hold`, or for one `ttl` if it has no
-/// `max_hold`. The rest of the request is cancelled, unless a `#[once]` function has started, in
-/// which case the whole request runs to completion. Readers, plain functions with an explicit
-/// `on_drop = cancel` and calls that are still waiting are cancelled as usual. See
+/// With the layer, a request runs to completion once a function that saves a result has started in
+/// it. Any other request is cancelled as soon as none of its locked functions is running. Such a
+/// function continues until its `max_hold`, or for one `ttl` if it has no `max_hold`. Readers, plain
+/// functions with an explicit `on_drop = cancel` and waiting calls don't keep a request running. See
 /// [`finish_on_drop`] for details.
 ///
 /// - **Put timeouts outside this layer.** A timeout inside the layer still drops the handler. Use

@@ -10,6 +10,8 @@ mod format;
 pub(crate) mod hang_ups;
 #[path = "../../src/http/key.rs"]
 mod key;
+#[cfg(feature = "postgres")]
+mod orders;
 mod protocols;
 mod retries;
 pub(crate) mod service;

@@ -348,6 +348,11 @@ pub(crate) fn new_seeds(run: &Run) {
     );
     test_selection(
         run,
+        "generated hang-ups with new seeds",
+        &format!("SIM_SECONDS=120 {OPTIMIZED} -- sim::programs::search::no_hang_up --show-output"),
+    );
+    test_selection(
+        run,
         "generated jobs with new seeds",
         &format!("SIM_SECONDS=300 {OPTIMIZED} -- sim::jobs::random::no_history --show-output"),
     );

@@ -16,14 +16,15 @@ use crate::call::Started;
 /// `future` is polled in the caller's task. It moves to a new task only if it is dropped while it is
 /// protected, and how long it then runs depends on the function:
 ///
-/// - **A `#[once]` function protects the rest of `future`.** Once a call with `at_most_once` has
+/// - **A function that saves a result protects the rest of `future`**, because the code after the
+///   call may still have to commit the function's work. Once a `#[once]` or `idempotent` call has
 ///   started its body or its `recover`, `future` runs to completion, even if the call has
 ///   `on_drop = cancel`. [`shutdown`](crate::LockManager::shutdown) waits for `future`, and lets it
 ///   acquire more locks. For this reason, wrap a single unit of work rather than an endless loop.
-/// - **Any other locked function protects `future` only while it runs.** The function finishes,
-///   along with the calls that it makes, but doesn't return to its caller. No other locked function
-///   starts. If the function takes too long, it is stopped at its `max_hold`, or one `ttl` after the
-///   drop if it has no `max_hold`.
+/// - **Any other locked function only postpones the drop.** `future` continues normally, and is
+///   cancelled at its first `.await` at which no such function is running. A function that takes too
+///   long is stopped at its `max_hold`. Without `max_hold`, it has one `ttl` from the drop, or from
+///   its start if that is later.
 ///
 /// Waiting for a lock or replaying a saved result doesn't protect `future`. Neither does a reader, a
 /// guard, a leader, a call in a spawned task, or a plain function with an explicit
@@ -36,8 +37,8 @@ use crate::call::Started;
 /// output is discarded.
 ///
 /// A timeout, `select!` or `try_join!` inside `future` still drops the futures that it wraps. A
-/// timeout outside `future` doesn't apply to the new task, so if `future` calls a `#[once]` function
-/// and might hang, give it its own generous timeout.
+/// timeout outside `future` doesn't apply to the new task, so if `future` saves a result and might
+/// hang, give it its own generous timeout.
 ///
 /// # Examples
 ///

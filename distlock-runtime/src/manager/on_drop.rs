@@ -36,7 +36,7 @@ pub enum OnDrop {
     /// An idempotent call doesn't save a result.
     ///
     /// If you choose this value explicitly, `http::FinishLayer` and `finish_on_drop` don't protect
-    /// the function, unless it has `at_most_once`.
+    /// the function, unless it saves a result.
     #[default]
     Cancel,
     /// Moves the function to a new task, where it runs to completion under the lock.

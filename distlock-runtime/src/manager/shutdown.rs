@@ -33,7 +33,8 @@ impl LockManager {
     ///   [leader](crate::LockRequest::lead). This includes a dropped call with `on_drop = finish`,
     ///   but not tasks that any of these spawn.
     /// - A request under `http::FinishLayer`, or any other future in `finish_on_drop`. It is a
-    ///   holder from when a `#[once]` function starts inside it until the whole future finishes.
+    ///   holder from when a function that saves a result starts inside it, until the whole future
+    ///   finishes.
     /// - A closure passed to [`Lease::spawn_blocking`](crate::Lease::spawn_blocking).
     /// - A task that requested a guard before the shutdown, until that guard is dropped. If you
     ///   move the guard to another task, that task can't acquire more locks.

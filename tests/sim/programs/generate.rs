@@ -263,6 +263,10 @@ impl Generator<'_> {
             kind if kind > 2 && place.is_blocking => None,
             1 => Some(Step::Effect),
             2 => self.invocation(place).map(Step::Call),
+            3 if matches!(self.theme, Theme::HangUps(_)) => {
+                let handler = Step::FinishOnDrop(self.steps(inner));
+                Some(Step::Timeout(self.patience(), [handler].into()))
+            }
             3 => Some(Step::Timeout(self.patience(), self.steps(inner))),
             4 => Some(Step::Join(self.steps(inner), self.steps(inner))),
             5 => Some(Step::FinishOnDrop(self.steps(inner))),

@@ -24,6 +24,9 @@ use crate::sim::threads::block_on;
 use crate::store::Boxed;
 use crate::{Lease, LockError, LockManager, finish_on_drop, track_replay};
 
+/// How long the handler in a `finish_on_drop` future takes to commit the work of its calls.
+const COMMIT_TIME: Duration = Duration::from_millis(20);
+
 impl From<LockError> for Error {
     fn from(error: LockError) -> Error {
         Error::Lock(error)
@@ -40,6 +43,7 @@ impl Scope {
             caller: None,
             is_lookup: false,
             finisher: None,
+            handler: None,
             ..self.clone()
         };
 
@@ -102,11 +106,23 @@ impl Scope {
         let finisher = judge(Judge::finisher_began);
         let scope = Scope {
             finisher: Some(finisher),
+            handler: Some(finisher),
             ..self.clone()
         };
 
+        let work = scope.run_apart(steps);
+        let handler = async move {
+            let _transaction = Activity::begin(Kind::Transaction(finisher));
+            work.await;
+
+            if judge(|it| it.has_work_to_commit(finisher)) {
+                sleep(COMMIT_TIME).await;
+                judge(|it| it.committed(finisher));
+            }
+        };
+
         let _waiting = Activity::begin(Kind::Finisher(finisher));
-        finish_on_drop(scope.run_apart(steps)).await;
+        finish_on_drop(handler).await;
     }
 
     fn unprotected(&self) -> Scope {
@@ -119,6 +135,7 @@ impl Scope {
     fn blocking(&self) -> Scope {
         Scope {
             is_blocking: true,
+            handler: None,
             ..self.unprotected()
         }
     }
@@ -153,7 +170,11 @@ impl Scope {
     }
 
     async fn move_call(&self, time: Duration, invocation: Invocation) {
-        let (scope, call) = (self.clone(), self.prepare(invocation));
+        let scope = Scope {
+            handler: None,
+            ..self.clone()
+        };
+        let call = scope.prepare(invocation);
         let mut calling = Box::pin(async move { scope.call(call).await });
 
         if timeout(time, &mut calling).await.is_err() {

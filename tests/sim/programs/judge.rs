@@ -17,6 +17,7 @@ mod time_limits;
 mod exclusion;
 mod attempts;
 mod releases;
+mod hang_ups;
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use std::time::Duration;
 
 pub(super) use self::users::Kind;
 use self::users::User;
-use super::program::{Arguments, Ending, Function};
+use super::program::{Arguments, Ending, Function, Level};
 use super::{Call, Scope};
 use crate::request::key_only;
 use crate::sim::link::{Server, now};
@@ -40,8 +41,7 @@ pub(super) struct Judge {
     /// Whether the history is over. The remaining tasks are then dropped in no particular order.
     is_over: bool,
     calls: Vec<CallRecord>,
-    /// When each `finish_on_drop` future returned or was dropped by its caller.
-    finishers: Vec<Option<Duration>>,
+    finishers: Vec<hang_ups::Finisher>,
     users: users::Users,
     processes: faults::Processes,
     holders: exclusion::Holders,
@@ -77,13 +77,21 @@ pub(super) struct CallRecord {
 impl CallRecord {
     /// Returns the surroundings of the steps inside `call`, which must be this call.
     pub(super) fn inner_scope(&self, call: Call) -> Scope {
+        let may_leave = self.function.levels.iter().any(Level::finishes_on_drop);
         Scope {
+            handler: self.handler().filter(|_| !may_leave),
             caller: Some(call),
             is_lookup: false,
             finisher: None,
             is_blocking: self.function.row.is_blocking(),
             ..self.scope.clone()
         }
+    }
+
+    /// Returns the handler that polls the function when it starts. A blocking function has its own
+    /// thread.
+    fn handler(&self) -> Option<usize> {
+        (self.scope.handler).filter(|_| !self.function.row.is_blocking())
     }
 
     fn process(&self) -> usize {

@@ -66,6 +66,9 @@ struct Scope {
     /// The number of the `finish_on_drop` future around these steps, unless something inside that
     /// future can drop them.
     finisher: Option<usize>,
+    /// The number of the `finish_on_drop` future that polls these steps, if that is certain. Its
+    /// handler commits their work.
+    handler: Option<usize>,
     is_blocking: bool,
     /// Whether the task began after its lock manager had begun to shut down.
     began_in_shutdown: bool,

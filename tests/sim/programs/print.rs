@@ -97,7 +97,9 @@ impl Program {
             Step::Join(left, right) => {
                 format!("join!(async {}, async {});", block(left), block(right))
             }
-            Step::FinishOnDrop(steps) => format!("finish_on_drop(async {}).await;", block(steps)),
+            Step::FinishOnDrop(steps) => {
+                format!("finish_on_drop(then_commit(async {})).await;", block(steps))
+            }
             Step::Spawn(steps) => format!("spawn(async {});", block(steps)),
             Step::Move(time, call) => format!(
                 "poll_then_spawn({time:?}, {}).await;",

@@ -122,6 +122,7 @@ pub(super) enum Step {
     Call(Invocation),
     Timeout(Duration, Steps),
     Join(Steps, Steps),
+    /// Runs the steps in `finish_on_drop`, and then commits the work of the calls that saved a result.
     FinishOnDrop(Steps),
     Spawn(Steps),
     /// Polls a call for a while, and then passes the unfinished future to a new task.

@@ -38,6 +38,15 @@ const HOT_KEY: Search = Search {
     run: |seed, choices| run(Theme::hot_key(seed), seed, choices, None),
 };
 
+const HANG_UPS: Search = Search {
+    test: "sim::programs::search::no_hang_up",
+    gate_seeds: 60,
+    fixed_seeds: 800,
+    regression_seeds: &[81, 171, 228, 269],
+    describe: |seed, choices| generate::program(Theme::hang_ups(seed), choices).to_string(),
+    run: |seed, choices| run(Theme::hang_ups(seed), seed, choices, None),
+};
+
 fn run(theme: Theme, seed: u64, choices: &mut Choices, flaw: Option<Flaw>) -> Verdict {
     world::run(&Arc::new(generate::program(theme, choices)), seed, flaw)
 }
@@ -57,8 +66,14 @@ fn no_crowd_on_a_hot_key_breaks_a_promise() {
 }
 
 #[test]
+fn no_hang_up_breaks_a_promise() {
+    HANG_UPS.check();
+}
+
+#[test]
 fn no_seed_that_has_found_a_fault_breaks_a_promise() {
     SEARCH.check_regressions();
+    HANG_UPS.check_regressions();
 }
 
 #[test]
@@ -71,6 +86,12 @@ fn the_remaining_fixed_programs_break_no_promise() {
 #[ignore = "needs much CPU time"]
 fn the_remaining_fixed_crowds_break_no_promise() {
     HOT_KEY.check_remaining();
+}
+
+#[test]
+#[ignore = "needs much CPU time"]
+fn the_remaining_fixed_hang_ups_break_no_promise() {
+    HANG_UPS.check_remaining();
 }
 
 /// A combination of options tests nothing if its calls are always rejected.

@@ -44,9 +44,12 @@ pub(super) enum Theme {
     Limits,
     /// Calls with several keys that queue for one of them. The bits select features, as in `Random`.
     HotKey(u64),
+    /// Handlers in `finish_on_drop` whose clients leave. The bits select further features.
+    HangUps(u64),
 }
 
-/// The seeds below this one never have the theme `HotKey`. A separate search covers that theme.
+/// The seeds below this one never have the theme `HotKey`. A separate search covers that theme, and
+/// another covers `HangUps`.
 pub(super) const FIXED_SEEDS: u64 = 5_000;
 
 impl Theme {
@@ -66,6 +69,10 @@ impl Theme {
         Theme::HotKey(random_bits(seed) | always)
     }
 
+    pub(super) fn hang_ups(seed: u64) -> Theme {
+        Theme::HangUps(random_bits(seed))
+    }
+
     /// Returns the factor for the weights of `feature`, which is zero if the program doesn't use it.
     pub(super) fn factor(&self, feature: Feature) -> u32 {
         use Feature::{
@@ -73,7 +80,8 @@ impl Theme {
         };
 
         match (self, feature) {
-            (Theme::Random(bits) | Theme::HotKey(bits), _) => {
+            (Theme::HangUps(_), Feature::Timeouts) => 6,
+            (Theme::Random(bits) | Theme::HotKey(bits) | Theme::HangUps(bits), _) => {
                 u32::from(bits >> feature as u32 & 1 == 1)
             }
             (Theme::NestedModes, Joins) | (Theme::MovedAttempts, Moves) => 6,
@@ -96,7 +104,7 @@ impl Theme {
         let is_plain = is_simple && !is_plain.into_iter().any(|word| top.has(word));
 
         match self {
-            Theme::Random(_) | Theme::HotKey(_) => true,
+            Theme::Random(_) | Theme::HotKey(_) | Theme::HangUps(_) => true,
             Theme::NestedModes if index == 1 => is_plain && top.has("mode=read"),
             Theme::NestedModes => is_plain && top.has("keys") && !top.has("mode=read"),
             Theme::MovedAttempts if index == 0 => is_simple && top.has("recover"),

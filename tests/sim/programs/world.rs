@@ -133,6 +133,7 @@ async fn start_process(program: &Arc<Program>, name: usize, link: Link) -> Scope
         caller: None,
         is_lookup: false,
         finisher: None,
+        handler: None,
         is_blocking: false,
         began_in_shutdown: false,
     }

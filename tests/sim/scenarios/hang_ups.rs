@@ -78,9 +78,14 @@ impl Shop {
         self.step("export", millis).await
     }
 
-    #[distlock::once(key = "payment", global, idempotent = "1h", manager = self.locks, crate = facade)]
+    #[distlock::once(key = "payment", global, idempotent = "1h", skip(self), manager = self.locks, crate = facade)]
     async fn pay(&self) -> Outcome {
         self.step("pay", 60_000).await
+    }
+
+    #[distlock::distributed_lock(key = "order:<id>", idempotent = "1h", skip(self, millis), manager = self.locks, crate = facade)]
+    async fn place(&self, id: u32, millis: u64) -> Outcome {
+        self.step("place", millis).await
     }
 
     /// Runs `request` in `finish_on_drop`, and drops it after one second.
@@ -114,17 +119,18 @@ impl Shop {
 
 /// A hand-over to a local waiter ends the call without any wait.
 #[test]
-fn a_function_that_has_finished_does_not_resume_its_handler() {
+fn a_handler_is_cancelled_at_its_first_wait_after_its_function() {
     scenario(async |locks, _| {
         let shop = Shop::new(&locks);
         shop.hang_up(async |shop| {
             drop(shop.locked("k", 2_000).await);
-            shop.step("handler", 0).await
+            shop.step("handler", 500).await
         })
         .await;
 
         shop.locked("k", 1_000).await.unwrap();
-        assert_eq!(shop.steps().await, ["k ends at 2s", "k ends at 3s"]);
+        let expected = ["k ends at 2s", "handler stops at 2s", "k ends at 3s"];
+        assert_eq!(shop.steps().await, expected);
     });
 }
 
@@ -155,17 +161,104 @@ fn a_running_function_finishes_before_the_next_holder_starts() {
 }
 
 #[test]
-fn a_dropped_request_ends_with_its_function_and_saves_the_result() {
+fn a_handler_commits_the_work_of_a_saved_result_whenever_its_client_leaves() {
+    for (millis, expected) in [
+        (2_000, ["place ends at 2s", "commit ends at 3s"]),
+        (500, ["place ends at 500ms", "commit ends at 1.5s"]),
+        (100_000, ["place ends at 100s", "commit ends at 101s"]),
+    ] {
+        scenario(async |locks, _| {
+            let shop = Shop::new(&locks);
+            let steps = shop.steps_of(async move |shop| {
+                shop.place(1, millis).await?;
+                shop.step("commit", 1_000).await
+            });
+
+            assert_eq!(steps.await, expected);
+            shop.place(1, 2 * 24 * HOUR).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_handler_commits_even_if_its_function_never_waits_or_asks_to_be_cancelled() {
     scenario(async |locks, _| {
-        let call = |locks: &LockManager| locks.lock("k").idempotent(ms(HOUR)).name("work");
         let shop = Shop::new(&locks);
-        let steps = shop.steps_of(async move |shop| {
-            call(&shop.locks).run(shop.step("work", 2_000)).await?;
-            shop.step("respond", 1).await
+        let steps = shop.steps_of(async |shop| {
+            let request = shop.locks.lock("k").idempotent(ms(HOUR)).name("work");
+            let work = std::future::ready(Outcome::Ok(()));
+            request.on_drop(OnDrop::Cancel).run(work).await?;
+            shop.step("commit", 2_000).await
+        });
+        assert_eq!(steps.await, ["commit ends at 2s"]);
+    });
+}
+
+#[test]
+fn a_batch_finishes_if_its_client_leaves_during_the_first_call() {
+    scenario(async |locks, _| {
+        let shop = Shop::new(&locks);
+        let steps = shop.steps_of(async |shop| {
+            for id in 0..8 {
+                shop.place(id, 10_000).await?;
+            }
+            shop.step("commit", 1_000).await
         });
 
-        assert_eq!(steps.await, ["work ends at 2s"]);
-        call(&locks).run(hang()).await.unwrap();
+        let steps = steps.await;
+        assert_eq!(steps[7..], ["place ends at 80s", "commit ends at 81s"]);
+    });
+}
+
+#[test]
+fn a_shutdown_waits_for_the_commit_after_a_saved_result() {
+    for millis in [500, 2_000] {
+        scenario(async |locks, _| {
+            let shop = Shop::new(&locks);
+            shop.hang_up(async move |shop| {
+                shop.place(1, millis).await?;
+                shop.locked("ledger", 1_000).await?;
+                shop.step("commit", 1_000).await
+            })
+            .await;
+
+            locks.shutdown(ms(10_000)).await;
+            assert_eq!(age(), ms(millis + 2_000));
+            assert!(shop.steps().await[2].starts_with("commit ends"));
+        });
+    }
+}
+
+#[test]
+fn a_replay_does_not_keep_its_request_running() {
+    scenario(async |locks, _| {
+        let shop = Shop::new(&locks);
+        Shop::new(&locks).place(1, 0).await.unwrap();
+        let steps = shop.steps_of(async |shop| {
+            shop.place(1, 0).await?;
+            shop.step("poll", HOUR).await
+        });
+        assert_eq!(steps.await, ["poll stops at 1s"]);
+    });
+}
+
+/// The mutex is a database row, which each transaction locks from its update until its commit.
+#[test]
+fn a_finished_function_returns_so_that_its_transaction_blocks_no_other() {
+    scenario(async |locks, _| {
+        let shop = Shop::new(&locks);
+        let steps = shop.steps_of(async |shop| {
+            let row = tokio::sync::Mutex::new(());
+            let transaction = async |name| {
+                let update = async {
+                    let row = row.lock().await;
+                    shop.step(name, 2_000).await.map(|()| row)
+                };
+                shop.locks.lock(name).run(update).await.map(drop)
+            };
+            try_join(transaction("a"), transaction("b")).await
+        });
+        assert_eq!(steps.await, ["a ends at 2s", "b ends at 4s"]);
     });
 }
 
@@ -188,12 +281,10 @@ fn readers_and_functions_that_ask_for_it_are_cancelled() {
         let steps = shop.steps_of(async |shop| {
             let reader = shop.locks.lock("a").mode(Mode::Read);
             let plain = shop.locks.lock("b").on_drop(OnDrop::Cancel);
-            let idempotent = shop.locks.lock("c").idempotent(ms(HOUR)).name("work");
             tokio::join!(
                 shop.search(),
                 reader.run(shop.step("reader", 2_000)),
                 plain.run(hang()),
-                idempotent.on_drop(OnDrop::Cancel).run(hang()),
             )
         });
         assert_eq!(steps.await, ["search stops at 1s", "reader stops at 1s"]);
@@ -270,7 +361,7 @@ fn a_leader_only_stays_until_its_running_function_has_finished() {
             shop.locks.lock("leader").lead(term).await
         });
 
-        assert_eq!(steps.await, ["deposit ends at 2s"]);
+        assert_eq!(steps.await, ["deposit ends at 2s", "lead stops at 2s"]);
         assert!(shop.is_free("leader").await);
     });
 }
@@ -287,46 +378,61 @@ fn concurrent_functions_all_finish() {
 }
 
 #[test]
-fn calls_beside_a_running_function_do_not_start_after_the_drop() {
+fn a_function_that_starts_after_the_drop_has_its_own_time_limit() {
+    for (millis, expected) in [(25_000, "late ends at 45s"), (HOUR, "late stops at 50s")] {
+        scenario(async |locks, _| {
+            let shop = Shop::new(&locks);
+            let steps = shop.steps_of(async move |shop| {
+                let late = async {
+                    sleep(ms(20_000)).await;
+                    shop.locked("late", millis).await
+                };
+                try_join(shop.deposit(21_000), late).await
+            });
+            assert_eq!(steps.await, ["deposit ends at 21s", expected]);
+        });
+    }
+}
+
+#[test]
+fn a_function_gets_no_more_time_from_one_that_has_finished() {
     scenario(async |locks, _| {
         let shop = Shop::new(&locks);
-        let holder = locks.lock("limit").acquire().await.unwrap();
-        shop.hang_up(async |shop| {
-            let late = async {
-                sleep(ms(2_000)).await;
-                shop.locked("late", 1).await
-            };
-            let waiting = try_join(shop.export(1), shop.locked("limit", 1));
-            tokio::try_join!(shop.deposit(5_000), waiting, late)
-        })
-        .await;
-
-        sleep(ms(1)).await;
-        assert!(shop.is_free("order").await);
-        drop(holder);
-        assert_eq!(shop.steps().await, ["deposit ends at 5s"]);
+        let steps =
+            shop.steps_of(async |shop| try_join(shop.export(5_000), shop.deposit(HOUR)).await);
+        assert_eq!(steps.await, ["export ends at 5s", "deposit stops at 31s"]);
     });
 }
 
 #[test]
-fn a_cancelled_call_fails_as_soon_as_another_task_polls_it() {
+fn nested_calls_do_not_extend_the_time_limit_of_their_caller() {
     scenario(async |locks, _| {
-        let (sender, moved) = tokio::sync::oneshot::channel();
         let shop = Shop::new(&locks);
-        shop.hang_up(async |shop| {
-            let late = async {
-                sleep(ms(2_000)).await;
-                let mut call = Box::pin(shop.locks.lock("late").run(work(ms(1))));
-                assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
-                drop(sender.send(call));
+        let steps = shop.steps_of(async |shop| {
+            let batch = async {
+                for _ in 0..100 {
+                    shop.deposit(20_000).await?;
+                }
+                Outcome::Ok(())
             };
-            join(shop.deposit(5_000), late).await
-        })
-        .await;
+            shop.locks.lock("k").run(batch).await
+        });
+        assert_eq!(steps.await, ["deposit ends at 20s", "deposit stops at 31s"]);
+    });
+}
 
-        let error = moved.await.unwrap().await.unwrap_err();
-        assert!(error.to_string().contains("was dropped"), "{error}");
-        assert_eq!(age(), ms(2_000));
+#[test]
+fn a_waiting_call_is_cancelled_when_the_last_function_has_finished() {
+    scenario(async |locks, _| {
+        let shop = Shop::new(&locks);
+        let holder = locks.lock("limit").acquire().await.unwrap();
+        shop.hang_up(async |shop| try_join(shop.deposit(5_000), shop.export(1)).await)
+            .await;
+
+        sleep(ms(4_001)).await;
+        assert!(shop.is_free("order").await);
+        drop(holder);
+        assert_eq!(shop.steps().await, ["deposit ends at 5s"]);
     });
 }
 
@@ -350,17 +456,6 @@ fn a_once_function_that_starts_after_the_drop_lets_the_whole_request_finish() {
 }
 
 #[test]
-fn a_once_function_finishes_even_if_another_call_of_its_request_was_cancelled() {
-    scenario(async |locks, _| {
-        let shop = Shop::new(&locks);
-        let _holder = locks.lock("busy").acquire().await.unwrap();
-        let steps =
-            shop.steps_of(async |shop| try_join(check_out(&shop), shop.locked("busy", 1)).await);
-        assert_eq!(steps.await, ["pay ends at 62s"]);
-    });
-}
-
-#[test]
 fn a_shutdown_waits_for_the_function_but_not_for_the_rest_of_its_request() {
     scenario(async |locks, _| {
         let shop = Shop::new(&locks);
@@ -372,7 +467,8 @@ fn a_shutdown_waits_for_the_function_but_not_for_the_rest_of_its_request() {
 
         locks.shutdown(ms(10_000)).await;
         assert_eq!(age(), ms(2_000));
-        assert_eq!(shop.steps().await, ["deposit ends at 2s"]);
+        let expected = ["deposit ends at 2s", "poll stops at 2s"];
+        assert_eq!(shop.steps().await, expected);
     });
 }
 

@@ -69,6 +69,8 @@ sentences! {
             function that has already started.";
         FinishesInDroppedFuture: ATTRIBUTE, "the layer lets a running function continue until its \
             `max_hold`, or for one `ttl` if it has no `max_hold`.";
+        SavedWorkIsCommitted: ATTRIBUTE, "Once a function that saves a result has started, its whole \
+            request runs to the end";
         DroppedCallDoesNotStart: ATTRIBUTE, "If you drop such a call, it is cancelled and **the \
             function never runs**.";
         TicketWorksOnce: GUARANTEES, "resumes its lock at most once";

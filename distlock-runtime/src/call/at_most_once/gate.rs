@@ -27,7 +27,7 @@ use super::state::Start;
 use super::time_limits::{make_time_for_rerun, with_retries};
 use crate::base::erased::boxed;
 use crate::call::engine::job_runs::ensure_time_to_finish;
-use crate::call::{Engine, Level, Started, finishers};
+use crate::call::{Level, Started, protection};
 use crate::types::error::invalid;
 use crate::{LockError, LostReason, events};
 
@@ -350,21 +350,12 @@ impl Gate {
         let Some(lease) = self.level.lease() else {
             return;
         };
-        let request = lease.request();
-        let function = request.identity.function.unwrap_or("unnamed");
-
-        let has_finisher = finishers::around_caller(|finishers| {
-            for started in finishers {
-                let active_call = || Engine::of(request).map(Engine::enter_again);
-                started.begin_inside(function, request.engine, active_call);
-            }
-            !finishers.is_empty()
-        });
+        let has_finisher = protection::finish_enclosing_futures(&lease);
 
         // Dropping a `recover` that stands in for an unreadable result doesn't leave the key in
         // doubt, so that case needs no warning.
         if self.is_borrowing && self.attempt().is_ok() && !has_finisher {
-            events::nothing_would_finish(function);
+            events::nothing_would_finish(lease.request().identity.function.unwrap_or("unnamed"));
         }
     }
 

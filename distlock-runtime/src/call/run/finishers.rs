@@ -6,15 +6,13 @@
 //! the [`Started`] of each finisher that is currently being polled. A spawned task is polled
 //! directly by the runtime, so it doesn't see its parent's finishers.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 
 use super::started::Started;
 
 thread_local! {
     /// The finishers that are being polled on this thread, from the outermost to the innermost.
     static FINISHERS: RefCell<Vec<Started>> = const { RefCell::new(Vec::new()) };
-    /// How many of the finishers enclose the innermost protected function that is being polled.
-    static OUTSIDE_FUNCTION: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Polls a finisher once. Its state, `started`, is on the thread-local stack during the poll.
@@ -29,29 +27,6 @@ pub(in crate::call) fn around_caller<T: Default>(look: impl FnOnce(&[Started]) -
     FINISHERS
         .try_with(|finishers| look(&finishers.borrow()))
         .unwrap_or_default()
-}
-
-/// Like [`around_caller`], but omits the finishers that enclose a [`ProtectedFunction`].
-pub(super) fn inside_function<T: Default>(look: impl FnOnce(&[Started]) -> T) -> T {
-    around_caller(|all| look(all.get(OUTSIDE_FUNCTION.get()..).unwrap_or_default()))
-}
-
-/// A guard that exists while this thread polls a function that a finisher protects.
-pub(super) struct ProtectedFunction {
-    previous: usize,
-}
-
-impl ProtectedFunction {
-    pub(super) fn enter() -> ProtectedFunction {
-        let previous = OUTSIDE_FUNCTION.replace(around_caller(<[Started]>::len));
-        ProtectedFunction { previous }
-    }
-}
-
-impl Drop for ProtectedFunction {
-    fn drop(&mut self) {
-        OUTSIDE_FUNCTION.set(self.previous);
-    }
 }
 
 /// A guard that removes an entry from the stack when it is dropped, including during a panic.

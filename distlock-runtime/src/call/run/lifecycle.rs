@@ -13,9 +13,6 @@
 //! A function with several attributes has one lifecycle for each of them (see `stack.rs`). A limit
 //! below `recover` goes from `Holding` through `Pausing` back to `Acquiring` after each lookup.
 //!
-//! A call in an abandoned `finish_on_drop` future moves to `Withheld` instead of starting or
-//! returning (see `protection.rs`). It returns if another task polls it.
-//!
 //! Invariant: the body is dropped before its guard, even if the lock is lost or the body panics.
 //! This ensures that the body's destructors run before the lock is released.
 
@@ -25,11 +22,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
 
 use self::running::{Running, begin_to_hold, poll_holding};
-use super::protection;
 use super::stack::Level;
 use crate::call::acquire::claim::NoLock;
 use crate::call::acquire::{acquire, reuse};
@@ -119,10 +114,7 @@ pub(crate) fn of_prepared(prepared: Result<Prepared, LockError>) -> Lifecycle<im
 pub(crate) fn lifecycle(
     prepare: impl FnOnce() -> Result<Prepared, LockError>,
 ) -> Lifecycle<impl Sized> {
-    Lifecycle {
-        state: CallState::new(prepare, (acquire, release)),
-        poll: poll_unless_abandoned,
-    }
+    with_steps(prepare, acquire, release)
 }
 
 /// Returns a lifecycle with custom `acquire` and `release` steps. Blocking calls use this to enter
@@ -199,61 +191,8 @@ pin_project! {
         Holding { running: Running },
         Pausing { next: Prepared },
         Releasing { #[pin] releasing: R },
-        Withheld { how: Option<Ending>, until: BoxFuture<'static, ()> },
         Done,
     }
-}
-
-/// Like [`poll_state`], but in an abandoned future, cancels the call before it starts its function,
-/// and withholds its outcome. Blocking calls don't use this, because they always run to completion.
-fn poll_unless_abandoned<P, A, R, Acquire, Release>(
-    mut state: Pin<&mut CallState<P, A, R, (Acquire, Release)>>,
-    mut body: Pin<&mut dyn Body>,
-    cx: &mut Context<'_>,
-) -> Poll<Ended>
-where
-    P: FnOnce() -> Result<Prepared, LockError>,
-    A: Future<Output = Result<LockGuard, NoLock>>,
-    R: Future<Output = Result<(), LockError>>,
-    Acquire: Fn(Arc<Engine>, Acquisition) -> A,
-    Release: Fn(LockGuard) -> R,
-{
-    let Some(future) = protection::abandoned_caller() else {
-        return poll_state(state, body, cx);
-    };
-
-    let has_started = match state.as_mut().project().phase.project() {
-        PhaseProjection::Holding { running } => running.has_started(),
-        PhaseProjection::Releasing { .. } => true,
-        PhaseProjection::Withheld { until, .. } => {
-            ready!(until.as_mut().poll(cx));
-            return poll_state(state, body, cx);
-        }
-        PhaseProjection::Done => return poll_state(state, body, cx),
-        _ => false,
-    };
-
-    let how = if has_started {
-        let ended = ready!(poll_state(state.as_mut(), body.as_mut(), cx));
-        // An at-most-once call inside the function may have resumed the future.
-        if !future.is_abandoned() {
-            return Poll::Ready(ended);
-        }
-        *state.as_mut().project().level = ended.level;
-        ended.how
-    } else {
-        body.as_mut().stop();
-        Ending::Failed(protection::cancelled())
-    };
-
-    let mut this = state.as_mut().project();
-    this.phase.set(CallPhase::Withheld {
-        how: Some(how),
-        until: protection::withhold_outcome(&future),
-    });
-    *this.spans = CallSpans::default();
-
-    poll_unless_abandoned(state, body, cx)
 }
 
 /// Advances the state machine as far as possible.
@@ -358,10 +297,6 @@ where
                 let level = this.level.as_ref();
                 break Ending::Returned(released.map_err(|error| describe_loss(error, level)));
             }
-            PhaseProjection::Withheld { how, .. } => match how.take() {
-                Some(how) => break how,
-                None => this.phase.set(CallPhase::Done),
-            },
             // The future was polled after it completed or panicked. This is a bug in the caller,
             // but it isn't worth a panic.
             PhaseProjection::Preparing { .. } | PhaseProjection::Done => {

@@ -1,27 +1,41 @@
-//! Lets a plain locked function finish after the `finish_on_drop` future around it is dropped.
+//! Decides how long a dropped `finish_on_drop` future keeps running for the functions inside it.
 //!
-//! The function is part of that future, so it can only be polled through the future. Until the
-//! function has finished, the rest of the future therefore keeps running too. To make this look like
-//! a cancellation, a call in an abandoned future (see `plain_functions.rs`) neither starts its
-//! function nor returns to its caller. The calls inside a protected function aren't affected.
+//! 1. Once a function that saves a result has started, the future runs to its end. The code after
+//!    the call may still have to commit the work that the result reports.
+//! 2. Otherwise, the drop is postponed while a plain function is running and has time left. Calls
+//!    start and return normally, so the code in the future only sees a later drop. A long poll that
+//!    once acquired a lock is still cancelled.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
+use std::task::Poll;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::task::yield_now;
 
 use super::finishers;
 use super::started::Started;
-use crate::LockError;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::Engine;
 use crate::lease::Lease;
 use crate::store::LockMode;
-use crate::types::error::invalid;
-use crate::types::options::Origin;
 
-/// Counts a function as running inside a `finish_on_drop` future, until this value is dropped.
+/// Lets each enclosing future run to its end, because the function that holds `lease` saves a
+/// result. Returns whether anything keeps that function running if its caller is dropped.
+pub(in crate::call) fn finish_enclosing_futures(lease: &Lease) -> bool {
+    let request = lease.request();
+    let function = request.identity.function.unwrap_or("unnamed");
+
+    finishers::around_caller(|finishers| {
+        for started in finishers {
+            let active_call = || Engine::of(request).map(Engine::enter_again);
+            started.begin_inside(function, request.engine, active_call);
+        }
+        !finishers.is_empty()
+    })
+}
+
+/// Counts a plain function as running inside a `finish_on_drop` future, until this value is dropped.
 pub(super) struct Protection {
     future: Started,
     lease: Lease,
@@ -33,12 +47,9 @@ impl Protection {
     ///
     /// Only the innermost finisher matters, because it keeps running if an outer one is dropped.
     pub(super) fn update(protection: &mut Option<Protection>, lease: &Lease) {
-        // A reader changes nothing, and a leader or a job may never finish.
+        // A reader changes nothing.
         let settings = lease.settings();
-        if settings.cancels_on_drop
-            || settings.mode == LockMode::Read
-            || settings.origin != Origin::Application
-        {
+        if settings.cancels_on_drop || settings.mode == LockMode::Read {
             return;
         }
 
@@ -55,10 +66,10 @@ impl Protection {
         }
     }
 
-    /// Returns whether the future was dropped, and the function has used up its time since then.
+    /// Returns whether the future was dropped, and its functions have used up their time.
     pub(super) fn is_overdue(&self) -> bool {
-        let deadline = self.future.plain_functions().deadline();
-        deadline.is_some_and(|deadline| deadline <= Time::now())
+        let last = self.future.plain_functions().last_deadline();
+        !self.future.runs_to_completion() && last.is_some_and(|(time, _)| time <= Time::now())
     }
 }
 
@@ -68,60 +79,35 @@ impl Drop for Protection {
     }
 }
 
-/// Returns the abandoned future that the calling code belongs to, unless the code is part of work
-/// that has to finish.
-pub(super) fn abandoned_caller() -> Option<Started> {
-    finishers::inside_function(|finishers| {
-        let decides = |it: &&Started| it.is_abandoned() || it.runs_to_completion();
-        let innermost = finishers.iter().rfind(decides)?;
-        innermost.is_abandoned().then(|| innermost.clone())
-    })
-}
-
-/// Records that a call in an abandoned `future` won't return, and returns what that call awaits
-/// whenever the future polls it.
-///
-/// Returning would resume the caller's code, and an error could make a `try_join!` drop the functions
-/// that are still running. The future is normally dropped before its deadline, so only a thread that
-/// is blocked on the call gets that far.
-pub(super) fn withhold_outcome(future: &Started) -> BoxFuture<'static, ()> {
-    future.plain_functions().note_cancelled_call();
-
-    let deadline = deadline_of(future);
-    boxed(async {
-        // If no function is left, the future is dropped as soon as it is pending. Yielding also wakes
-        // any other task that shares the call.
-        yield_now().await;
-        deadline.await;
-    })
-}
-
-/// Returns the error of a call that was cancelled before its function started.
-pub(super) fn cancelled() -> LockError {
-    let reason = "the call was cancelled, because the request around it was dropped; to run it \
-                  anyway, make the call from a locked function or a spawned task";
-    invalid("on_drop", reason)
-}
-
-/// Waits for the deadline of an abandoned `future`. Never completes if the future isn't abandoned.
-pub(crate) fn deadline_of(future: &Started) -> BoxFuture<'static, ()> {
-    let future = future.clone();
-    let lease = future.plain_functions().any_running().cloned();
-    let engine = lease.and_then(|lease| Engine::of(lease.request()));
-
-    // The deadline can move while we wait for it.
-    boxed(async move {
-        loop {
-            let deadline = future.plain_functions().deadline();
-            let Some(deadline) = deadline else {
-                return pending().await;
-            };
-            let Some(engine) = engine.as_ref().filter(|_| Time::now() < deadline) else {
-                return;
-            };
-            if engine.until(deadline, pending::<()>()).await.is_err() {
-                return;
-            }
+/// Makes a dropped `future` end as soon as nothing protects it any more.
+pub(crate) fn while_protected(
+    mut future: BoxFuture<'static, ()>,
+    started: Started,
+) -> BoxFuture<'static, ()> {
+    let mut timer = None;
+    boxed(poll_fn(move |cx| {
+        let polled = future.poll_unpin(cx);
+        if polled.is_ready() || !started.is_of_whole_future() || started.runs_to_completion() {
+            return polled;
         }
+
+        // The deadline moves whenever a function starts or returns.
+        let Some((deadline, lease)) = started.plain_functions().last_deadline() else {
+            return Poll::Ready(());
+        };
+        timer.take_if(|(time, _)| *time != deadline);
+        let (_, sleep) = timer.get_or_insert_with(|| (deadline, sleep_until(deadline, &lease)));
+        sleep.poll_unpin(cx)
+    }))
+}
+
+/// Sleeps on the timer of the lease's watchdog, because the caller's runtime may not have one.
+fn sleep_until(deadline: Time, lease: &Lease) -> BoxFuture<'static, ()> {
+    let engine = Engine::of(lease.request());
+    boxed(async move {
+        while let Some(engine) = &engine
+            && Time::now() < deadline
+            && engine.until(deadline, pending::<()>()).await.is_ok()
+        {}
     })
 }

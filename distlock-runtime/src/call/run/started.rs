@@ -39,7 +39,6 @@ struct StartState {
 
 /// Delays the shutdown of one lock manager until this value is dropped.
 #[derive(Debug)]
-#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 struct ShutdownDelay {
     engine: u64,
     _active_call: Box<dyn Any + Send>,
@@ -76,13 +75,12 @@ impl Started {
         self.0.plain_functions.lock()
     }
 
-    /// Records that the at-most-once `function` has started inside this `finish_on_drop` future,
-    /// under a lock from `engine`.
+    /// Records that a `function` which saves a result has started inside this `finish_on_drop`
+    /// future, under a lock from `engine`.
     ///
     /// To make a shutdown of `engine` wait for the future, this stores the guard that `active_call`
     /// returns.
-    #[cfg(feature = "idempotent")]
-    pub(in crate::call) fn begin_inside<A: Any + Send>(
+    pub(super) fn begin_inside<A: Any + Send>(
         &self,
         function: &'static str,
         engine: u64,
@@ -90,7 +88,6 @@ impl Started {
     ) {
         let Some(delays) = &self.0.delays else { return };
         self.0.function.get_or_init(|| function);
-        self.plain_functions().resume();
 
         if !self.delays_shutdown(engine) {
             let delay = ShutdownDelay {
@@ -134,8 +131,8 @@ impl Started {
         self.0.function.get().is_some() || self.0.is_recovering.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn has_plain_function(&self) -> bool {
-        self.is_of_whole_future() && self.plain_functions().any_running().is_some()
+    fn has_plain_function(&self) -> bool {
+        self.is_of_whole_future() && !self.plain_functions().is_empty()
     }
 
     #[cfg(feature = "idempotent")]
@@ -145,14 +142,7 @@ impl Started {
 
     pub(crate) fn detach(&self) {
         self.0.is_detached.store(true, Ordering::Relaxed);
-        if self.is_of_whole_future() && !self.runs_to_completion() {
-            self.plain_functions().abandon(Time::now());
-        }
-    }
-
-    /// Returns whether the future was dropped, and is only polled for its plain functions.
-    pub(crate) fn is_abandoned(&self) -> bool {
-        self.is_detached() && self.plain_functions().deadline().is_some()
+        self.plain_functions().dropped = Some(Time::now());
     }
 
     pub(in crate::call) fn is_detached(&self) -> bool {

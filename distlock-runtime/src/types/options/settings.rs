@@ -79,7 +79,7 @@ pub(crate) struct Settings {
     /// Whether to omit the warning that advises `on_drop` when a plain call is dropped.
     pub(crate) is_quiet_on_drop: bool,
     /// Whether the call has an explicit `on_drop = cancel`, so that `finish_on_drop` doesn't protect
-    /// it. An at-most-once call is protected regardless.
+    /// it. A call that saves a result is protected regardless.
     pub(crate) cancels_on_drop: bool,
     pub(crate) origin: Origin,
     /// Whether the call is a standby, which only waits to take over from a leader or a running job.

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::errors::is_cancellation;
-use super::{CallRecord, Judge, SeenLease, at_least};
+use super::{CallRecord, Judge, SeenLease};
 use crate::sim::age;
 use crate::sim::programs::program::{Ending, Function, Level};
 use crate::sim::programs::{Call, Error, Returned, Scope, Value};
@@ -113,6 +112,7 @@ impl Judge {
         self.calls[call.0].finished = Some(age());
         if ending == Ending::Succeeds {
             self.record_rival(call);
+            self.expect_commit(call);
         }
     }
 
@@ -139,26 +139,6 @@ impl Judge {
         };
         let how = format_args!("nothing should have cancelled {call:?}");
         self.broke_unless(promise, &[(Excuse::LockIsLost, is_lost)], how);
-    }
-
-    /// Returns the number of a new `finish_on_drop` future.
-    pub(in crate::sim::programs) fn finisher_began(&mut self) -> usize {
-        self.finishers.push(None);
-        self.finishers.len() - 1
-    }
-
-    /// Returns whether a `finish_on_drop` future has to keep the function of `call` running.
-    fn is_protected(&self, call: Call) -> bool {
-        let record = self.call(call);
-        let Some(finisher) = record.scope.finisher else {
-            return false;
-        };
-
-        record.function.levels.iter().all(|level| {
-            let limit = at_least(level.max_hold().unwrap_or(level.ttl()));
-            let has_time = self.finishers[finisher].is_none_or(|dropped| age() < dropped + limit);
-            has_time && !level.has("mode=read") && !level.has("on_drop=cancel")
-        })
     }
 
     pub(in crate::sim::programs) fn panicked(&mut self, call: Call, is_intended: bool) {
@@ -207,7 +187,6 @@ impl Judge {
             Ok(value) => *value == Value::Function(call.0),
             Err(error) => !matches!(error, Error::Lock(_)),
         };
-        let is_cancelled = matches!(returned, Err(Error::Lock(error)) if is_cancellation(error));
         let is_lost = record.leases.iter().any(SeenLease::is_lost);
 
         let finished = record.finished.unwrap_or_default();
@@ -233,14 +212,8 @@ impl Judge {
         }
         if is_late {
             let how = format_args!("{call:?} returns long after its function");
-            self.broke_unless(
-                Promise::ResultIsReturned,
-                &[
-                    (Excuse::Paused, was_paused),
-                    (Excuse::Moved, is_moved && is_cancelled),
-                ],
-                how,
-            );
+            let excuses = [(Excuse::Paused, was_paused)];
+            self.broke_unless(Promise::ResultIsReturned, &excuses, how);
         }
     }
 

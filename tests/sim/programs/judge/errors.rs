@@ -26,7 +26,7 @@ impl Judge {
         }
 
         // A call that has lost its lock may have spent its time in saving a result.
-        if !has_started && !error.is_lost() && !is_cancellation(error) {
+        if !has_started && !error.is_lost() {
             self.check_length_of_wait(user);
         }
         self.check_cause(user, error);
@@ -67,10 +67,6 @@ impl Judge {
                 vec![(Excuse::Unreadable, self.had_rejected_result(key))]
             }
             LockError::Lost { reason, .. } => self.excuses_for_loss(record, *reason),
-            _ if is_cancellation(error) => {
-                let mut calls = record.call.into_iter().chain(self.callers(record));
-                vec![(Excuse::Moved, calls.any(|it| self.call(it).moved.is_some()))]
-            }
             _ => Vec::new(),
         };
 
@@ -146,15 +142,4 @@ impl Judge {
             self.fault(user.process, began, Excuse::Unreachable),
         ]
     }
-}
-
-/// Returns whether the call was part of a `finish_on_drop` future when that future was dropped.
-pub(super) fn is_cancellation(error: &LockError) -> bool {
-    matches!(
-        error,
-        LockError::InvalidOption {
-            option: "on_drop",
-            ..
-        }
-    )
 }

@@ -84,6 +84,8 @@ pub(in crate::sim::programs) enum Kind {
     Apart(Option<Call>),
     /// The wait for the `finish_on_drop` future with this number.
     Finisher(usize),
+    /// The open transaction of the handler in that future.
+    Transaction(usize),
     Caller(Call),
     Function(Call),
     Lookup(Call),
@@ -279,7 +281,8 @@ impl Judge {
         };
 
         match kind {
-            Kind::Finisher(number) => self.finishers[number] = Some(age()),
+            Kind::Finisher(number) => self.finishers[number].ended = Some(age()),
+            Kind::Transaction(number) => self.transaction_ended(number),
             Kind::Caller(call) => self.caller_ended(call),
             Kind::Function(call) => {
                 self.function_dropped(call);
@@ -376,7 +379,7 @@ impl Judge {
 
     fn users_of(&self, kind: Kind) -> Vec<User> {
         match kind {
-            Kind::Task | Kind::Apart(None) | Kind::Finisher(_) => Vec::new(),
+            Kind::Task | Kind::Apart(None) | Kind::Finisher(_) | Kind::Transaction(_) => Vec::new(),
             Kind::Manual(user) => vec![user],
             Kind::Apart(Some(call))
             | Kind::Caller(call)

@@ -16,8 +16,7 @@ use crate::call::at_most_once::MarkedAttempt;
 use crate::call::nested::frames::{self, Polling};
 use crate::call::release::guard::LockGuard;
 use crate::call::release::min_hold;
-use crate::call::run::finishers::ProtectedFunction;
-use crate::call::run::protection::Protection;
+use crate::call::run::protection::{Protection, finish_enclosing_futures};
 use crate::call::run::stack::Level;
 use crate::events::CallSpans;
 use crate::request::Acquisition;
@@ -39,7 +38,7 @@ pub(super) struct Running {
     level: Option<Level>,
     /// Whether the caller is a job or a leader, which drops its calls whenever it has to stop.
     is_in_background: bool,
-    /// Set while the function is pending inside a `finish_on_drop` future that protects it.
+    /// Set while a plain function is pending inside a `finish_on_drop` future that protects it.
     protection: Option<Protection>,
 }
 
@@ -63,13 +62,26 @@ impl Running {
         self.level.as_ref().is_none_or(Level::has_started)
     }
 
-    /// Lets the function finish if the `finish_on_drop` future around it is dropped before the next
-    /// poll.
-    fn protect(&mut self) {
-        if self.has_started()
-            && let Some(guard) = &self.guard
+    /// Protects the `finish_on_drop` future around a function that has just been polled.
+    fn protect(&mut self, is_pending: bool) {
+        let Some(lease) = self.guard.as_ref().map(LockGuard::lease) else {
+            return;
+        };
+
+        // A leader or a job may never finish.
+        let settings = lease.settings();
+        let saves_result = settings.idempotent.is_some();
+        if !(saves_result || is_pending)
+            || settings.origin != Origin::Application
+            || !self.has_started()
         {
-            Protection::update(&mut self.protection, guard.lease());
+            return;
+        }
+
+        if saves_result {
+            finish_enclosing_futures(lease);
+        } else {
+            Protection::update(&mut self.protection, lease);
         }
     }
 
@@ -183,9 +195,6 @@ pub(super) fn poll_holding(
     checked: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<LockGuard, LockError>> {
-    let is_protected = running.protection.is_some();
-    let _protected = is_protected.then(ProtectedFunction::enter);
-
     let mut stopping = DropGuard::new((&mut *running, body), |(running, body)| stop(running, body));
     let (call, body) = &mut *stopping;
     let Some(guard) = &call.guard else {
@@ -195,8 +204,8 @@ pub(super) fn poll_holding(
     let polled = poll_body(guard, call.level.as_ref(), body.as_mut(), checked, cx)?;
     DropGuard::dismiss(stopping);
 
+    running.protect(polled.is_pending());
     if polled.is_pending() {
-        running.protect();
         return Poll::Pending;
     }
 
