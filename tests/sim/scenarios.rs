@@ -34,6 +34,7 @@ mod crowds;
 mod saves;
 mod several_keys;
 mod shutdown;
+mod slow_replies;
 mod slow_store;
 #[cfg(feature = "idempotent")]
 mod starts;

@@ -248,7 +248,7 @@ async fn acquire_from_store(
     let mut acquiring = Acquiring::new(call, acquisition, request.settings.wait);
     #[cfg(feature = "idempotent")]
     if reserved_keys::may_collide(request) {
-        boxed(acquiring.check_keys()).await?;
+        boxed(acquiring.call.engine.ensure_not_reserved(request)).await?;
     }
 
     // A long wait is logged even if the call fails or is cancelled.

@@ -4,7 +4,6 @@
 mod conflicts;
 mod busy_keys;
 mod failure_streak;
-mod last_request;
 #[cfg(feature = "idempotent")]
 mod jobs;
 mod shutdown;
@@ -24,7 +23,6 @@ use std::time::Duration;
 use self::busy_keys::BusyKeys;
 use self::failure_streak::FailureStreak;
 use self::holders::Guards;
-use self::last_request::LastRequest;
 use self::shutdown::Shutdown;
 use super::acquire::own_transaction::KeptLocks;
 use super::nested::frames;
@@ -72,7 +70,6 @@ pub(crate) struct Engine {
     pub(crate) ended_terms: crate::base::sync::Mutex<Vec<(String, Time)>>,
     pub(super) busy_keys: BusyKeys,
     failure_streak: FailureStreak,
-    pub(super) last_request: LastRequest,
     #[cfg(feature = "idempotent")]
     conflicts: conflicts::Conflicts,
     /// When this lock manager first read each mark that put a key in doubt. The map is keyed by the
@@ -121,7 +118,6 @@ impl Engine {
             ended_terms: crate::base::sync::Mutex::default(),
             busy_keys: BusyKeys::new(),
             failure_streak: FailureStreak::default(),
-            last_request: LastRequest::now(),
             #[cfg(feature = "idempotent")]
             conflicts: conflicts::Conflicts::default(),
             #[cfg(feature = "idempotent")]

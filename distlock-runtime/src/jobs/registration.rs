@@ -43,8 +43,7 @@ async fn try_to_register(turns: &Turns<'_>, start: Seconds) -> Result<Option<Sec
     // checks this too, but the first run may be a long way off.
     let own_lock = job.own_lock().prepare(Identity::default())?.acquisition;
     let (engine, request) = (&job.locks.engine, &own_lock.request);
-    let timeout = request.settings.command_timeout;
-    boxed(engine.ensure_not_reserved(request, timeout)).await?;
+    boxed(engine.ensure_not_reserved(request)).await?;
 
     // Make `stop_job` wait until the job has been both registered and added to the list of
     // jobs, so that a later `remove_job` finds the list entry and removes it.

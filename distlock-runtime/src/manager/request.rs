@@ -196,6 +196,10 @@ impl LockRequest {
     /// Callers wait in a queue, and acquire the lock in the order in which they arrived, across all
     /// processes. The maximum is 24 h. With zero, the call doesn't wait.
     ///
+    /// A request to the store always has the whole
+    /// [command timeout](crate::LockManagerBuilder::command_timeout), so the call can take longer
+    /// than this if the store is slow.
+    ///
     /// If you also set [`retry`](Self::retry), the wait is limited to the time that those retries
     /// would take.
     ///

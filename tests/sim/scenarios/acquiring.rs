@@ -75,25 +75,18 @@ fn a_waiter_times_out_on_schedule_at_any_queue_position() {
 }
 
 #[test]
-fn the_first_call_after_an_idle_period_succeeds_even_if_the_reply_takes_longer_than_wait() {
+fn calls_with_a_short_wait_fail_promptly_once_an_outage_is_known() {
     slow_store::with_slow_store(async |locks, store| {
-        let call = || locks.lock("k").wait(ms(200)).run(work(ms(0)));
-        tokio::time::sleep(ms(20_000)).await;
-        store.delay(ms(700));
-        call().await.unwrap();
-
-        // During an outage, the first call after an idle period may take longer than its `wait`.
-        // Later calls must fail promptly.
-        tokio::time::sleep(ms(20_000)).await;
         store.pause(true);
-        for limit in [1_200, 300, 300] {
+
+        // Until then, each request has the whole command timeout, and the first call sends two.
+        for limit in [6_000, 3_100, 300, 300] {
             let start = age();
-            assert!(call().await.unwrap_err().is_transient());
-            assert!(
-                age() <= start + ms(limit),
-                "{:?}",
-                age().saturating_sub(start)
-            );
+            let call = locks.lock("k").wait(ms(200)).run(work(ms(0)));
+            assert!(call.await.unwrap_err().is_transient());
+
+            let took = age().saturating_sub(start);
+            assert!(took <= ms(limit), "{took:?}");
         }
     });
 }

@@ -8,7 +8,12 @@ use crate::Mode;
 
 #[test]
 fn local_waiters_time_out_with_a_store_error_during_an_outage() {
-    for fault in [TestStore::fail, TestStore::drop_replies] {
+    // Without replies, the first call waits for two requests to time out. The second call doesn't learn
+    // anything from the first, and sends its own request when its `wait` is over.
+    for (fault, first, second) in [
+        (TestStore::fail as fn(&TestStore, u32), 3_300, 2_300),
+        (TestStore::drop_replies, 6_000, 5_300),
+    ] {
         scenario(async |locks, store| {
             fault(&store, u32::MAX);
             let fails = async |wait| {
@@ -22,7 +27,7 @@ fn local_waiters_time_out_with_a_store_error_during_an_outage() {
             };
             assert_eq!(
                 tokio::join!(fails(ms(3_300)), fails(ms(2_300))),
-                ((true, ms(3_300)), (true, ms(2_300)))
+                ((true, ms(first)), (true, ms(second)))
             );
         });
     }

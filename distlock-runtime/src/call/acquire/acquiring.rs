@@ -23,8 +23,8 @@ use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::{Acquisition, Request};
 use crate::store::StoreError;
 
-/// The minimum time that a call waits for the store's reply, so that it can acquire an available
-/// lock even with a very short `wait`.
+/// The minimum time that a call spends in a queue, so that even a call with a very short `wait`
+/// normally learns who holds the lock.
 pub(super) const MIN_WAIT: Duration = Duration::from_millis(100);
 
 /// How long the caller at the front of a local queue may spend on one request, including the time
@@ -109,8 +109,8 @@ impl<'a> Acquiring<'a> {
 
     /// Waits for a permit, and then sends one request.
     ///
-    /// Returns `None` if `until` passes first, which says nothing about the state of the lock or
-    /// the store. See [`Lock`](crate::store::Lock) for the meaning of `next_try`.
+    /// Returns `None` if `until` passes before the request is sent, which says nothing about the
+    /// state of the lock or the store. See [`Lock`](crate::store::Lock) for the meaning of `next_try`.
     pub(super) async fn try_acquire(
         &mut self,
         until: Time,
@@ -131,13 +131,8 @@ impl<'a> Acquiring<'a> {
         }
 
         self.announce_request();
-        let timeout = self.request().settings.command_timeout;
-        engine
-            .until_or_closed(
-                until,
-                boxed(self.claim.acquire(admitted, timeout, next_try)),
-            )
-            .await
+        let attempt = boxed(self.claim.acquire(admitted, next_try));
+        engine.until_or_closed(Time::FAR_FUTURE, attempt).await
     }
 
     /// Waits for a permit to send one request. `until` is the deadline, if the call has `wait`.

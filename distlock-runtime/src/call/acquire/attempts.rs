@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::acquiring::{Acquiring, MIN_WAIT};
+use super::acquiring::Acquiring;
 use super::claim::{NoLock, Refused};
 use crate::admission::Lane;
 use crate::base::clock::Time;
@@ -18,10 +18,6 @@ use crate::store::{MAX_RESERVATION, RESERVATION_SLACK, WILL_QUEUE};
 
 /// The maximum pause between two attempts of a call with `wait`.
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(300);
-
-/// The minimum timeout for a first attempt after an idle period, even if the call's `wait` is
-/// shorter. The store's client may have to log in again or rediscover the nodes.
-const MIN_TIMEOUT_AFTER_IDLING: Duration = Duration::from_secs(1);
 
 /// The outcome of the first attempt of a call with `wait`.
 pub(super) enum FirstAttempt {
@@ -42,8 +38,7 @@ impl Acquiring<'_> {
         loop {
             let admitted = self.admit(None).await?;
             let next_try = request.next_try().filter(|_| asked >= cooldown_end);
-            let timeout = request.settings.command_timeout;
-            let refused = match self.claim.acquire(admitted, timeout, next_try).await {
+            let refused = match self.claim.acquire(admitted, next_try).await {
                 Ok(lease) => return Ok(lease),
                 Err(refused) => refused,
             };
@@ -78,12 +73,11 @@ impl Acquiring<'_> {
     /// The store grants a released lock to the first waiter, so a plain attempt can only jump the
     /// queue after a holder has crashed.
     pub(super) async fn try_first(&mut self) -> Result<FirstAttempt, NoLock> {
-        let timeout = self.first_timeout();
         let admitted = self.admit(Some(self.deadline)).await?;
         self.announce_request();
         let was_sent = admitted.is_ok();
 
-        match self.claim.acquire(admitted, timeout, WILL_QUEUE).await {
+        match self.claim.acquire(admitted, WILL_QUEUE).await {
             Ok(lease) => Ok(FirstAttempt::Granted(lease)),
             Err(refused) if refused.is_permanent() || !was_sent => Err(self.give_up(refused)),
             Err(failure @ Refused::Failed(_)) => boxed(self.repeat_until_answered(failure)).await,
@@ -91,14 +85,16 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Returns the timeout for the first attempt. The timeout is normally at most half of `wait`,
-    /// to leave time for a retry.
-    pub(super) fn first_timeout(&self) -> Duration {
-        let mut timeout = self.deadline.saturating_since(self.started).max(MIN_WAIT) / 2;
-        if self.call.engine.last_request.is_idle_at(self.started) {
-            timeout = timeout.max(MIN_TIMEOUT_AFTER_IDLING);
-        }
-        timeout.min(self.request().settings.command_timeout)
+    /// Makes the attempt that a call without `wait` would have made, after a wait that didn't show
+    /// whether the locks are available.
+    pub(super) async fn try_last(&mut self) -> Result<Lease, NoLock> {
+        // The call has left its queues, and its token may have been sent in a release.
+        self.front = None;
+        self.claim.replace(Acquisition::new(self.request().clone()));
+
+        let admitted = self.admit(None).await?;
+        let acquired = boxed(self.claim.acquire(admitted, None)).await;
+        acquired.map_err(|refused| self.give_up(refused))
     }
 
     /// Retries a failed first attempt until the store replies.
@@ -110,7 +106,7 @@ impl Acquiring<'_> {
         mut failure: Refused,
     ) -> Result<FirstAttempt, NoLock> {
         // Retry at least once, even if the deadline has passed. The first attempt may have timed
-        // out only because this process stalled.
+        // out only because this process stalled, or because its connection had died unnoticed.
         let until = self.deadline_for_an_answer();
         let mut pause = Duration::ZERO;
         while !failure.is_permanent() && Time::now() < until {

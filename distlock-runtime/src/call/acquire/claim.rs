@@ -93,7 +93,6 @@ impl Claim {
     pub(in crate::call) fn acquire(
         &mut self,
         admitted: Admitted,
-        timeout: Duration,
         next_try: Option<Duration>,
     ) -> impl Future<Output = Result<Lease, Refused>> {
         self.acquisition.request.count_attempt();
@@ -106,19 +105,19 @@ impl Claim {
                 Err(error) => return Err(Refused::Failed(*error)),
             };
             if !self.engine.admission().preflight.has_passed() {
-                boxed(self.pass_preflight(timeout, next_try)).await?;
+                boxed(self.pass_preflight()).await?;
             }
 
             // Look for a pending release before sending the request. A later check would miss a
             // release that finishes while the store's refusal is on its way to us.
             if !self.engine.make_way_for(&self.acquisition.request.keys) {
-                let answer = self.send_acquisition(permit, &timeout, next_try.as_ref());
+                let answer = self.send_acquisition(permit, next_try.as_ref());
                 match answer.await {
                     Err(Refused::Held(_)) if self.was_overtaken(next_try) => {}
                     answer => return answer,
                 }
             }
-            boxed(self.send_behind_release(permit, timeout, next_try)).await
+            boxed(self.send_behind_release(permit, next_try)).await
         }
     }
 
@@ -144,15 +143,13 @@ impl Claim {
     /// Makes the attempt of a prefetch, which waits for nothing and reserves nothing.
     pub(in crate::call) async fn prefetch(&mut self, permit: &Permit) -> Result<Lease, Refused> {
         self.acquisition.request.count_attempt();
-        let timeout = self.acquisition.request.settings.command_timeout;
-        self.send_acquisition(permit, &timeout, None).await
+        self.send_acquisition(permit, None).await
     }
 
     /// Makes one attempt to acquire locks that an earlier call in this process is still releasing.
     async fn send_behind_release(
         &mut self,
         permit: &Permit,
-        timeout: Duration,
         next_try: Option<Duration>,
     ) -> Result<Lease, Refused> {
         let request = self.acquisition.request.clone();
@@ -168,7 +165,7 @@ impl Claim {
 
         // A call that is about to join the queue doesn't retry, because it will acquire the lock
         // through the queue.
-        let answer = self.send_acquisition(permit, &timeout, next_try.as_ref());
+        let answer = self.send_acquisition(permit, next_try.as_ref());
         match answer.await {
             Err(Refused::Held(_)) if !waits_first && next_try != WILL_QUEUE => {}
             answer => return answer,
@@ -176,33 +173,18 @@ impl Claim {
         self.engine.watchdog.released(&request).await;
 
         self.change_token();
-        self.send_acquisition(permit, &timeout, next_try.as_ref())
-            .await
+        self.send_acquisition(permit, next_try.as_ref()).await
     }
 
     /// Waits until a lazy lock manager has connected. A failure to connect is treated as a failed
     /// attempt.
-    async fn pass_preflight(
-        &self,
-        timeout: Duration,
-        next_try: Option<Duration>,
-    ) -> Result<(), Refused> {
+    async fn pass_preflight(&self) -> Result<(), Refused> {
         let engine = &self.engine;
-        // A call that will join the queue has a deadline, so it waits at most `timeout` for the
-        // connection. The stores limit their own wait for a connection in the same way.
-        let until = match next_try {
-            WILL_QUEUE => Time::after(timeout),
-            _ => Time::FAR_FUTURE,
-        };
-
-        let connect = async { engine.until(until, engine.watchdog.connect()?).await };
-        let error = match connect.await {
-            Ok(Some(Ok(()))) => return Ok(()),
-            Ok(Some(Err(error))) => error.nothing_done(),
-            Ok(None) => {
-                let text = format!("failed to connect to {:?} within {timeout:?}", engine.store);
-                return Err(Refused::Failed(StoreError::transient(text)));
-            }
+        let error = match engine.watchdog.connect() {
+            Ok(connecting) => match connecting.await {
+                Ok(()) => return Ok(()),
+                Err(error) => error.nothing_done(),
+            },
             Err(error) => StoreError::permanent(error.to_string()),
         };
 
@@ -213,11 +195,10 @@ impl Claim {
 
     /// Sends one request, and updates `is_unsettled` from its reply.
     ///
-    /// The durations are borrowed, because every locked function's future would store them twice.
+    /// The duration is borrowed, because every locked function's future would store it twice.
     async fn send_acquisition(
         &mut self,
         permit: &Permit,
-        timeout: &Duration,
         next_try: Option<&Duration>,
     ) -> Result<Lease, Refused> {
         // Set the flag before sending the request, because this future may be dropped at the
@@ -233,7 +214,8 @@ impl Claim {
         // The store may grant the lock immediately, so the lease is measured from before the
         // request is sent.
         let sent = Time::now();
-        let mut locks = self.acquisition.locks(*timeout);
+        let timeout = self.acquisition.request.settings.command_timeout;
+        let mut locks = self.acquisition.locks(timeout);
         for lock in &mut *locks {
             lock.next_try = next_try.copied();
             lock.expects_refusal = self.expects_refusal;
@@ -250,7 +232,6 @@ impl Claim {
             .admission()
             .breaker
             .record(&self.acquisition.request.keys, answer.as_ref().err());
-        self.engine.last_request.record(sent);
 
         let refused = match granted(answer) {
             Ok(grant) => {

@@ -25,16 +25,19 @@ impl Acquiring<'_> {
     /// Waits until the caller reaches the front of the local queue.
     ///
     /// Returns early if the deadline passes, a shutdown rejects the caller, or a saved result
-    /// arrives.
-    pub(super) async fn reach_front(&mut self, mut waiter: LocalWaiter) -> Result<Front, NoLock> {
+    /// arrives. Returns `None` if the deadline passes without any sign that the lock is unavailable.
+    pub(super) async fn reach_front(
+        &mut self,
+        mut waiter: LocalWaiter,
+    ) -> Result<Option<Front>, NoLock> {
         let request = self.request();
         self.call.begin_to_wait(request)?;
 
         let engine = &self.call.engine;
         loop {
             // In a new queue, the caller at the front has only just sent its first request. Allow
-            // time for the reply even if little of `wait` is left. Otherwise, this call would report
-            // a store failure.
+            // time for the reply even if little of `wait` is left. Otherwise, this call would have
+            // to send its own request.
             let queue = waiter.queue.clone();
             if queue.refusal(&engine.owner).is_none() {
                 self.deadline = self.deadline_for_an_answer();
@@ -57,7 +60,8 @@ impl Acquiring<'_> {
                     self.deadline
                         .min(Time::after(if is_stuck { grace } else { interval }));
                 match engine.until_or_closed(wake_at, waiting.as_mut()).await? {
-                    Some(Some(reached)) => return reached,
+                    Some(Some(reached)) => return reached.map(Some),
+                    _ if Time::now() >= self.deadline && queue.is_new() => return Ok(None),
                     _ if Time::now() >= self.deadline => {
                         let refused = boxed(self.with_name(self.last_refusal(&queue))).await;
                         return Err(self.give_up(refused));

@@ -11,7 +11,6 @@
 
 use std::time::Duration;
 
-use super::acquiring::Acquiring;
 use super::result_poll::read_until;
 use crate::LockError;
 use crate::admission::Lane;
@@ -32,31 +31,10 @@ pub(super) fn may_collide(request: &Request) -> bool {
         && !request.settings.origin.uses_own_record()
 }
 
-impl Acquiring<'_> {
-    /// Fails if any of the call's keys is reserved. The check uses up part of the call's `wait`.
-    pub(super) async fn check_keys(&mut self) -> Result<(), LockError> {
-        let (engine, request) = (&self.call.engine, self.request());
-        let timeout = match request.settings.wait {
-            Some(_) => self.first_timeout(),
-            None => request.settings.command_timeout,
-        };
-        engine.ensure_not_reserved(request, timeout).await?;
-
-        // Base the first attempt's timeout on the time that is left. The reads have already had
-        // any extra time for reconnecting.
-        engine.last_request.record(self.started);
-        self.started = Time::now();
-        Ok(())
-    }
-}
-
 impl Engine {
-    /// Fails if any of the request's keys is reserved. `timeout` limits the reads of jobs' states.
-    pub(crate) async fn ensure_not_reserved(
-        &self,
-        request: &Request,
-        timeout: Duration,
-    ) -> Result<(), LockError> {
+    /// Fails if any of the request's keys is reserved.
+    pub(crate) async fn ensure_not_reserved(&self, request: &Request) -> Result<(), LockError> {
+        let timeout = request.settings.command_timeout;
         let keys = || request.keys.iter().map(Key::as_str);
         let read = |key: String, until| async move {
             let Ok(key) = Key::new(key) else {
@@ -82,7 +60,6 @@ impl Engine {
             matches!(found, Some((_, Some(state))) if is_scheduled(state, due))
         };
 
-        let timeout = request.settings.command_timeout;
         for key in keys() {
             if !is_always_reserved(key) && !job_of(key).is_some_and(is_needed) {
                 continue;

@@ -108,8 +108,7 @@ pub(super) async fn look_for_result(
         return Ok(());
     };
 
-    let timeout = request.settings.command_timeout;
-    let until = Time::after(request.settings.wait.unwrap_or(timeout).min(timeout));
+    let until = Time::after(request.settings.command_timeout);
 
     // A failed lookup can be ignored, because the store also returns the result when the call tries
     // to acquire the lock.

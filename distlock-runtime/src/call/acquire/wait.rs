@@ -66,7 +66,10 @@ impl Acquiring<'_> {
         let front = match self.join_queue().front_at_once(request.settings.mode) {
             Ok(front) => front,
             // Box the slow paths to keep the future small.
-            Err(waiter) => boxed(self.reach_front(waiter)).await?,
+            Err(waiter) => match boxed(self.reach_front(waiter)).await? {
+                Some(front) => front,
+                None => return Ok((boxed(self.try_last()).await?, None)),
+            },
         };
 
         let queue = self.front.insert(front.queue.clone()).clone();
@@ -136,7 +139,7 @@ impl Acquiring<'_> {
         // The lock has left this process, so the waiters' turns are no longer close.
         queue.cancel_prefetches();
 
-        // Even a very short `wait` must allow enough time for one reply from the store.
+        // Even a very short `wait` must allow enough time for a prompt reply from the store.
         self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
 
         // Start with a plain attempt if the queue is new, because the lock is then usually

@@ -238,7 +238,7 @@ impl Acquiring<'_> {
             .replace(Acquisition::of_parts(request.clone(), all));
 
         loop {
-            let until = self.deadline_behind_release();
+            let until = self.deadline_for_an_answer();
             let refused = match self.try_acquire(until, None).await? {
                 Some(Ok(lease)) => return Ok(Together::Granted(lease)),
                 Some(Err(refused)) => refused,

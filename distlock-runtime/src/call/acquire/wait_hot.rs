@@ -194,7 +194,7 @@ impl<'a> Acquiring<'a> {
             return Ok(Others::Failed);
         };
         let mut claim = Claim::new(engine.clone(), Acquisition::new(others.clone()));
-        let attempt = claim.acquire(Ok(permit), others.settings.command_timeout, None);
+        let attempt = claim.acquire(Ok(permit), None);
 
         Ok(match engine.until_or_closed(until, boxed(attempt)).await? {
             Some(Ok(lease)) => match engine.watchdog.detach(&lease) {

@@ -29,7 +29,7 @@ use crate::base::sync::Mutex;
 use crate::base::task::TaskSet;
 use crate::builtin::Result;
 use crate::builtin::redis::operations::acquire::AcquireKind;
-use crate::builtin::redis::transport::connection::{Connection, time_to_connect, timeout_of};
+use crate::builtin::redis::transport::connection::{Connection, timeout_of};
 use crate::builtin::redis::transport::pool::Pool;
 use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::builtin::wait::waiters::AcquireReply;
@@ -188,8 +188,7 @@ impl Servers for Cluster {
         kind: AcquireKind<'_>,
         sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<AcquireReply> {
-        let mut redirects =
-            Redirects::begin(self, locks, time_to_connect(locks, self.connect_timeout())).await?;
+        let mut redirects = Redirects::begin(self, locks, self.connect_timeout()).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
             let reply = redirects.node().acquire(&in_time, kind, sent_on).await;

@@ -31,7 +31,7 @@ use crate::builtin::redis::protocol::outcomes::{Freed, RenewReply};
 use crate::builtin::redis::protocol::scripts::{KEEP, MINT, RAISE, Script, raise, renewal};
 use crate::builtin::redis::protocol::value::has_wait_flag;
 use crate::builtin::redis::transport::client::Setup;
-use crate::builtin::redis::transport::connection::{Connection, left, time_to_connect, timeout_of};
+use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
 use crate::builtin::redis::transport::connector::{Connector, Target};
 use crate::builtin::redis::transport::pool::Pool;
 use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -69,8 +69,7 @@ impl Servers for Server {
         kind: AcquireKind<'_>,
         sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<AcquireReply> {
-        let timeout = time_to_connect(locks, self.connect_timeout());
-        self.pool.reconnect_watchdog(timeout).await?;
+        self.pool.reconnect_watchdog(self.connect_timeout()).await?;
 
         match &self.replicas {
             None => self.acquire_unconfirmed(locks, kind, sent_on).await,
@@ -237,9 +236,7 @@ impl Server {
         kind: AcquireKind<'_>,
         sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<AcquireReply> {
-        let connection = self
-            .connection_within(time_to_connect(locks, self.connect_timeout()))
-            .await?;
+        let connection = self.connection_within(self.connect_timeout()).await?;
         *sent_on = Some(connection.clone());
         connection.acquire(locks, kind).await
     }

@@ -31,7 +31,7 @@ use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
 use crate::builtin::redis::protocol::identity::Identity;
 use crate::builtin::redis::protocol::scripts::Source;
-use crate::store::{Boxed, Lock, StoreError, WILL_QUEUE};
+use crate::store::{Boxed, Lock, StoreError};
 
 /// When a renewal times out, its connection is replaced if no replies have arrived for this long.
 /// The threshold is capped at the renewal's timeout, because a short timeout means a short lease.
@@ -335,15 +335,6 @@ impl Usable for Connection {
 /// Returns the timeout of a request. All locks in a request have the same timeout.
 pub(crate) fn timeout_of(locks: &[Lock<'_>]) -> Duration {
     locks.first().map_or(Duration::ZERO, |lock| lock.timeout)
-}
-
-/// Returns the connect timeout for an acquisition. If the caller will join the lock's queue next,
-/// this is capped at the lock's timeout, because connecting can continue while the caller waits.
-pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> Duration {
-    match locks.first() {
-        Some(lock) if lock.next_try == WILL_QUEUE => lock.timeout.min(connect_timeout),
-        _ => connect_timeout,
-    }
 }
 
 /// Returns the time remaining on a timeout that started at `begin`.

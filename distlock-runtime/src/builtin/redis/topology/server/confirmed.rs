@@ -12,7 +12,7 @@ use crate::builtin::redis::operations::eval::too_few;
 use crate::builtin::redis::operations::replicas::{AckRoute, Replicas};
 use crate::builtin::redis::protocol::outcomes::RenewReply;
 use crate::builtin::redis::protocol::scripts::{KEEP, RELEASE, TRANSFER, renewal};
-use crate::builtin::redis::transport::connection::{Connection, left, time_to_connect};
+use crate::builtin::redis::transport::connection::{Connection, left};
 use crate::builtin::wait::waiters::AcquireReply;
 use crate::store::{Boxed, Lock, StoreError};
 
@@ -28,7 +28,7 @@ impl Server {
         boxed(async move {
             // Open both connections first, so that connecting doesn't use up the request's timeout.
             let begin = Time::now();
-            let timeout = time_to_connect(locks, self.connect_timeout());
+            let timeout = self.connect_timeout();
             self.pool.get(timeout).await?;
             let route = replicas.connect(left(timeout, begin)).await?;
 
