@@ -15,11 +15,10 @@ mod queries;
 mod errors;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU8;
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use self::background::cleaning::Cleaning;
 use self::background::transaction_watch::TransactionWatch;
-use self::connecting::search_path;
 use self::connecting::target::Target;
 use self::connecting::url::Parameters;
 pub(crate) use self::errors::explain;
@@ -85,9 +84,6 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         ));
     }
 
-    if chosen.is_none() {
-        search_path::require_default(&parameters)?;
-    }
     let schema = chosen.unwrap_or("public");
 
     let pool_size = config.pool_size.unwrap_or(2);
@@ -111,6 +107,9 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
 
     let waiters = Waiters::default();
     let target = Target::new(&parameters, config, waiters.wakeups.clone())?;
+    target
+        .checks_search_path
+        .store(chosen.is_none(), Ordering::Relaxed);
     let pools = Arc::new(Pools::new(target, pool_size));
     let inspector = Inspector {
         pools: pools.clone(),
@@ -124,7 +123,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         schema: schema.into(),
         waiters,
         transaction_watch: TransactionWatch::default(),
-        checks: Checks::new(chosen.is_none()),
+        checks: Checks::new(),
         durability,
         cleaning: Cleaning::default(),
         leases: Leases::default(),

@@ -74,15 +74,15 @@ async fn a_mark_with_either_form_is_recognized_only_for_the_same_request() {
     }
 }
 
-/// A process of the last release knows only the plain form, and would reject a retry otherwise.
+/// Anyone who can read the store could compute the plain form from a guess of the PIN.
 #[tokio::test]
-async fn the_layer_writes_the_plain_form() {
+async fn the_layer_writes_the_keyed_form() {
     let locks = LockManager::in_memory();
     assert_eq!(send(&locks, PIN).await, (200, "ran".to_owned()));
 
-    let keyed = call(&locks, KEYED).run(respond()).await;
-    assert!(matches!(keyed, Err(LockError::DifferentRequest { .. })));
-    assert!(call(&locks, PLAIN).run(respond()).await.is_ok());
+    let plain = call(&locks, PLAIN).run(respond()).await;
+    assert!(matches!(plain, Err(LockError::DifferentRequest { .. })));
+    assert!(call(&locks, KEYED).run(respond()).await.is_ok());
 }
 
 /// The keyed form protects a request only from someone who doesn't know its idempotency key.

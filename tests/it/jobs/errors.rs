@@ -116,6 +116,22 @@ async fn only_the_last_failure_says_that_it_will_not_be_retried() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_log_does_not_show_the_secrets_in_the_urls_of_an_error() {
+    #[scheduled(key = "job:with-url", every = "1h")]
+    async fn job() -> anyhow::Result<()> {
+        anyhow::bail!("can't reach postgres://app:hunter2@db.internal/shop")
+    }
+
+    events::capture_logs();
+    follow_tokio_clock(SystemTime::now());
+    TestStore::new().fire("job:with-url", job()).await.unwrap();
+
+    let failure = events::logs_containing(Level::ERROR, "job:with-url").concat();
+    assert!(failure.contains("postgres://db.internal"), "{failure}");
+    assert!(!failure.contains("hunter2"), "{failure}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_job_survives_a_destructor_that_panics_when_its_run_is_stopped() {
     struct Bomb;
 

@@ -167,3 +167,56 @@ async fn a_broken_credentials_callback_is_reported() {
     }
     assert!(!format!("{:?}", Credentials::password(SECRET)).contains(SECRET));
 }
+
+/// A lazy lock manager judges its URL without connecting.
+#[cfg(all(feature = "postgres", feature = "mysql"))]
+#[test]
+fn a_callback_for_another_machine_needs_a_verified_server_or_a_stated_tls_mode() {
+    let files = harness::certificates::Certificates::new();
+    let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| files.path(name));
+
+    // `127.1` reaches this machine, but distlock doesn't recognize it as a loopback address.
+    for (url, is_accepted) in [
+        ("postgres://127.1:1/shop", false),
+        ("postgres://127.0.0.1:1,127.1:1/shop", false),
+        ("postgres://127.1:1/shop?sslmode=allow", false),
+        ("postgres://127.1:1/shop?sslmode=prefer&cacert=CA", false),
+        ("postgres://127.1:1/shop?ssl=true", false),
+        ("postgres://127.1:1/shop?cert=CERT&key=KEY", false),
+        ("postgres://localhost:1/shop", true),
+        ("postgres://127.1:1/shop?cacert=CA", true),
+        ("postgres://127.1:1/shop?sslmode=verify-full", true),
+        ("postgres://127.1:1/shop?sslmode=require", true),
+        ("postgres://127.1:1/shop?sslmode=disable", true),
+        ("mysql://app@127.1:1/shop", false),
+        ("mysql://app@127.0.0.1:1,127.1:1/shop", false),
+        ("mysql://app@127.1:1/shop?ssl-mode=PREFERRED", false),
+        ("mysql://app@127.1:1/shop?useSSL=true", false),
+        ("mysql://app@127.1:1/shop?cert=CERT&key=KEY", false),
+        ("mysql://app@localhost:1/shop", true),
+        ("mysql://app@127.1:1/shop?socket=/nonexistent", true),
+        ("mysql://app@127.1:1/shop?cacert=CA", true),
+        ("mysql://app@127.1:1/shop?ssl-mode=VERIFY_IDENTITY", true),
+        ("mysql://app@127.1:1/shop?ssl-mode=REQUIRED", true),
+        ("mysql://app@127.1:1/shop?ssl-mode=DISABLED", true),
+    ] {
+        let filled = url.replace("CERT", &cert).replace("KEY", &key);
+        let filled = filled.replace("=CA", &format!("={ca}"));
+        builder(&filled).build_lazy().expect(url);
+
+        let with_callback = builder(&filled).credentials(pending).build_lazy();
+        let error = with_callback.err().map(|error| error.to_string());
+        assert_eq!(error.is_none(), is_accepted, "{url}: {error:?}");
+        assert!(error.is_none_or(|it| it.contains("`credentials`")), "{url}");
+    }
+}
+
+#[tokio::test]
+async fn the_error_of_a_callback_does_not_show_the_secrets_in_its_urls() {
+    let server = Server::start().await;
+    let fail = async || Err("can't reach https://vault.internal/v1?token=hunter2".into());
+    let error = builder(server.url()).credentials(fail).build().await;
+
+    let error = error.unwrap_err().to_string();
+    assert!(error.ends_with("https://vault.internal"), "{error}");
+}

@@ -99,6 +99,22 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
         ));
     }
 
+    // `PREFERRED` isn't a choice, because anyone on the network can make it fall back to clear text.
+    let stated = parameters.get("sslmode").map(|name| SslMode::parse(name));
+    let is_stated = stated
+        .transpose()?
+        .is_some_and(|it| it != SslMode::Preferred);
+    let is_verified = tls.as_ref().is_some_and(|it| it.trust != Trust::Anybody);
+    if !is_stated && !is_verified && socket.is_none() {
+        let names = hosts.iter().map(|host| host.name.as_str());
+        let modes = [
+            "ssl-mode=VERIFY_IDENTITY",
+            "ssl-mode=REQUIRED",
+            "ssl-mode=DISABLED",
+        ];
+        config.credentials.require_local(names, modes)?;
+    }
+
     Ok(Address {
         target: Target::with_tls("MySQL", hosts, tls, &url, config),
         socket,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
+use crate::base::redact::redact_urls;
 use crate::base::task::spawn_with_output;
 use crate::store::{Boxed, StoreError};
 
@@ -68,6 +69,29 @@ type Callback =
 pub(crate) struct CredentialsProvider(pub(crate) Option<Arc<Callback>>);
 
 impl CredentialsProvider {
+    /// Fails if there is a callback, and one of the `hosts` is another machine. A store calls this
+    /// if it wouldn't verify its server, and the user hasn't asked for that. The second argument has
+    /// the URL parameters with which the user can choose.
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    pub(crate) fn require_local<'a>(
+        &self,
+        mut hosts: impl Iterator<Item = &'a str>,
+        [verified, unverified, unencrypted]: [&str; 3],
+    ) -> Result<(), crate::LockError> {
+        if self.0.is_none() || hosts.all(crate::store::is_loopback) {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "the password from the `credentials` callback would be sent to a server that isn't \
+             verified, so anyone who can intercept the connection could obtain it. Add `{verified}` \
+             to the URL, and `cacert=<file>` if the server's certificate is from a private \
+             authority. If you trust the network, add `{unverified}` instead, or `{unencrypted}` \
+             to connect without TLS"
+        );
+        Err(crate::types::error::invalid("url", reason))
+    }
+
     /// Runs the callback, or returns `None` if no callback is set. Failures are reported as
     /// transient, because a callback usually depends on another service.
     pub(crate) async fn fetch(
@@ -87,7 +111,7 @@ impl CredentialsProvider {
         // callback.
         let problem = match timeout(connect_timeout * 3 / 4, task).await {
             Ok(Ok(Ok(Ok(credentials)))) => return Ok(Some(credentials)),
-            Ok(Ok(Ok(Err(error)))) => format!("failed: {error}"),
+            Ok(Ok(Ok(Err(error)))) => format!("failed: {}", redact_urls(&error.to_string())),
             Ok(Err(_)) => "panicked".to_owned(),
             Ok(Ok(Err(_))) | Err(_) => {
                 format!(

@@ -7,7 +7,5 @@ pub(super) mod health;
 pub(super) mod limits;
 pub(super) mod backend_pid;
 pub(super) mod handshake;
-mod cleartext;
 pub(super) mod sslmode;
 pub(super) mod url;
-pub(super) mod search_path;

@@ -111,6 +111,9 @@ impl LockManagerBuilder {
     /// Vault. Open connections aren't affected. Connections to sentinels still use the credentials
     /// in the URL.
     ///
+    /// With PostgreSQL or MySQL on another machine, the URL must either verify the server, or state
+    /// a TLS mode other than `prefer`. Otherwise, building the lock manager fails.
+    ///
     /// The callback must finish within three quarters of the
     /// [connect timeout](Self::connect_timeout). It must not block its thread, because it also runs
     /// on the runtime that renews locks.

@@ -1,6 +1,7 @@
 //! Tests who can read the saved results, and who can see the password.
 
 use distlock::{Credentials, LockError, postgres};
+use harness::certificates::Certificates;
 use harness::postgres::{Database, Postgres, query_at};
 use rstest::rstest;
 
@@ -61,31 +62,34 @@ async fn migrating_keeps_anonymous_users_out(#[values(false, true)] uses_sql: bo
     assert!(readers(&server).await.contains(&"stranger"));
 }
 
+/// `LOCALHOST` reaches this machine, but distlock doesn't recognize it as a loopback address.
 #[rstest]
-#[case::remote("password", "127.1", "", false)]
-#[case::loopback("password", "127.0.0.1", "", true)]
-#[case::without_tls_on_purpose("password", "127.1", "?sslmode=disable", true)]
-#[case::hashed("scram-sha-256", "127.1", "", true)]
+#[case::remote("LOCALHOST", "", false)]
+#[case::preferred("LOCALHOST", "?sslmode=prefer", false)]
+#[case::loopback("127.0.0.1", "", true)]
+#[case::without_tls_on_purpose("LOCALHOST", "?sslmode=disable", true)]
+#[case::unverified_on_purpose("LOCALHOST", "?sslmode=require", true)]
 #[tokio::test]
-async fn a_token_is_sent_in_clear_text_only_to_loopback(
-    #[case] method: &str,
+async fn a_token_is_sent_to_an_unverified_server_only_on_purpose(
     #[case] host: &str,
     #[case] parameters: &str,
     #[case] connects: bool,
 ) {
-    let options = Postgres::options().password("token").method(method);
+    let files = Certificates::new();
+    let mut options = Postgres::options().password("token").method("password");
+    if !parameters.contains("disable") {
+        options = options.tls(&files.pem("cert.pem"), &files.pem("key.pem"));
+    }
     let server = options.start().await;
-    let address = server.address().replace("127.0.0.1", host);
 
-    let builder = builder(format!(
-        "postgres://postgres@{address}/postgres{parameters}"
-    ));
-    let builder = builder.credentials(async || Ok(Credentials::password("token")));
+    let address = server.address().replace("127.0.0.1", host);
+    let url = format!("postgres://postgres@{address}/postgres{parameters}");
+    let builder = builder(url).credentials(async || Ok(Credentials::password("token")));
     match builder.build().await {
         Ok(_) => assert!(connects),
         Err(error) => {
             assert!(!connects && !error.is_transient(), "{error}");
-            assert!(error.to_string().contains("in clear text"), "{error}");
+            assert!(error.to_string().contains("`credentials`"), "{error}");
         }
     }
 }

@@ -3,10 +3,8 @@
 
 use distlock::{LockError, LockManager};
 use harness::postgres::Database;
-use tracing::Level;
 
 use super::{client, locks};
-use crate::events::{capture_logs, logs_containing};
 use crate::fixture::{LONG, builder};
 
 /// Returns the saved invoice for order 1, or else creates one for `tenant`.
@@ -77,6 +75,7 @@ async fn options_are_rejected_exactly_if_the_server_would_use_another_schema() {
         ("-csearch_path=PUBLIC", "public"),
         (r#"-csearch_path="$user",\ public"#, "public"),
         ("-csearch_path=$user,public,pg_catalog,pg_temp", "public"),
+        ("-csearch_path=public,acme", "public"),
         ("-cshop.search_path=acme", "public"),
         (r"-capplication_name=a\ -csearch_path=acme", "public"),
     ] {
@@ -103,24 +102,76 @@ fn encoded(text: &str) -> String {
     text.chars().map(encode).collect()
 }
 
-#[tokio::test]
-async fn a_search_path_set_on_the_server_logs_a_warning_and_does_not_move_the_tables() {
-    capture_logs();
-    let database = Database::create().await;
-    let set_search_path = "DO $$ BEGIN
-        EXECUTE format('ALTER DATABASE %I SET search_path = tenant_one', current_database());
-    END $$";
-    database.run(set_search_path).await;
-
-    let chosen = builder(database.url()).schema("public");
-    chosen.build().await.unwrap();
-    assert_eq!(logs_containing(Level::WARN, "tenant_one"), [""; 0]);
-
-    locks(&database.url()).await;
-    let warnings = logs_containing(Level::WARN, "tenant_one");
-    assert!(
-        matches!(&warnings[..], [only] if only.contains(".schema()")),
-        "{warnings:?}"
+/// Creates a role whose default search path leads to its own schema, and returns the role's URL.
+async fn tenant_with_own_schema(database: &Database) -> (String, String) {
+    let role = format!("tenant_{}", fastrand::u64(..));
+    let setup = format!(
+        "CREATE ROLE {role} LOGIN; CREATE SCHEMA AUTHORIZATION {role};
+         GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}"
     );
-    database.run("SELECT FROM public.distlock_locks").await;
+    database.run(&setup).await;
+
+    let url = database.url().replace("//postgres@", &format!("//{role}@"));
+    (role, url)
+}
+
+#[tokio::test]
+async fn a_role_with_its_own_schema_has_to_choose_one() {
+    let database = Database::create().await;
+    invoice(&locks(&database.url()).await, "saved").await;
+    let (role, url) = tenant_with_own_schema(&database).await;
+
+    let error = rejection(&url).await;
+    assert!(error.contains(&format!("`schema={role}`")), "{error}");
+
+    let own = locks(&format!("{url}?schema={role}")).await;
+    assert_eq!(invoice(&own, "own").await, "own");
+    let shared = builder(format!("{url}?schema=public")).build().await;
+    assert_eq!(invoice(&shared.unwrap(), "own").await, "saved");
+}
+
+/// A call with several keys looks for its result before it waits for the start-up checks.
+#[tokio::test]
+async fn a_lazy_lock_manager_neither_reads_nor_deletes_the_results_of_another_tenant() {
+    let database = Database::create().await;
+    let transfer = async |locks: &LockManager| {
+        let request = locks.lock_all(["a", "b"]).idempotent(60 * LONG);
+        let work = async { Ok::<_, LockError>(()) };
+        request.name("transfer").run(work).await
+    };
+    transfer(&locks(&database.url()).await).await.unwrap();
+
+    let (_, url) = tenant_with_own_schema(&database).await;
+    let lazy = builder(url).build_lazy().unwrap();
+    for error in [transfer(&lazy).await.err(), lazy.forget("a").await.err()] {
+        assert!(error.unwrap().to_string().contains("`search_path`"));
+    }
+}
+
+#[tokio::test]
+async fn a_search_path_is_judged_even_if_its_schemas_do_not_exist_yet() {
+    let database = Database::create().await;
+    for (path, other) in [
+        ("later,public", Some("later")),
+        (r#""$user","Later""#, Some("Later")),
+        (r#""$user""#, Some("postgres")),
+        (r#""$user",public,extensions"#, None),
+        ("pg_catalog,public", None),
+        (r#""""#, None),
+        ("", None),
+    ] {
+        let options = encoded(&format!("-csearch_path={path}"));
+        let url = format!("{}?options={options}", database.url());
+        let error = builder(url).migrate(true).build().await.err();
+
+        let Some(other) = other else {
+            assert!(error.is_none(), "{path}: {error:?}");
+            continue;
+        };
+        let error = error.expect(path).to_string();
+        assert!(error.contains(&format!("`schema={other}`")), "{error}");
+
+        let tables = database.query("SELECT FROM pg_tables WHERE tablename ~ 'distlock'");
+        assert_eq!(tables.await.len(), 0, "{path}");
+    }
 }

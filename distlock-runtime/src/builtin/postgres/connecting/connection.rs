@@ -66,6 +66,8 @@ pub(crate) struct Connection {
     session: Option<Session>,
     /// The `statement_timeout` that is configured for our database user.
     statement_timeout: Option<Duration>,
+    /// The schema that the session's search path prefers to `public`.
+    pub(super) preferred_schema: Option<String>,
     /// Whether a request is still waiting for its reply, or an error has closed the connection.
     is_busy: AtomicBool,
     /// Whether the last query was one that saves a result. We must not terminate such a query's
@@ -105,6 +107,7 @@ impl Connection {
             driver: driven.driver,
             session: None,
             statement_timeout: None,
+            preferred_schema: None,
             // The connection starts out busy, because it may be dropped while a setup request is in
             // flight.
             is_busy: AtomicBool::new(true),
@@ -139,6 +142,7 @@ impl Connection {
         }
         connection.health.replied(sent);
 
+        connection.preferred_schema = row.get(6);
         connection.statement_timeout = Duration::try_from_secs_f64(row.get(4))
             .ok()
             .filter(|time| !time.is_zero());

@@ -80,6 +80,13 @@ pub(crate) fn tls(
     Ok((mode, tls))
 }
 
+/// Returns whether the server is always verified, or the user has stated a mode that does without.
+/// `prefer` is neither, because anyone on the network can make it fall back to clear text.
+pub(super) fn is_deliberate(parameters: &Parameters, mode: SslMode, tls: &Tls) -> bool {
+    let is_stated = stated_mode(parameters).is_ok_and(|it| it != RequestedMode::Prefer);
+    mode != SslMode::Prefer && (is_stated || tls.trust != Trust::Anybody)
+}
+
 /// The certificate paths given in the URL or the environment.
 struct Files<'a> {
     root: Option<&'a str>,
@@ -160,6 +167,11 @@ impl RequestedMode {
     }
 }
 
+fn stated_mode(parameters: &Parameters) -> Result<RequestedMode, LockError> {
+    let name = parameters.get("sslmode").unwrap_or("prefer");
+    RequestedMode::parse(&name.trim().to_ascii_lowercase())
+}
+
 /// Returns the effective `sslmode`.
 ///
 /// `ssl=true` raises the mode to at least `require`. So does configuring certificates, unless the
@@ -190,13 +202,8 @@ fn requested_mode(
         None => has_ssl || has_certificates,
     };
 
-    let name = parameters
-        .get("sslmode")
-        .unwrap_or("prefer")
-        .trim()
-        .to_ascii_lowercase();
     let has_roots = certificates.roots.is_some() || parameters.get("sslrootcert").is_some();
-    match RequestedMode::parse(&name)? {
+    match stated_mode(parameters)? {
         RequestedMode::Disable | RequestedMode::Prefer if is_asked_for && has_roots => {
             Ok(RequestedMode::VerifyFull)
         }

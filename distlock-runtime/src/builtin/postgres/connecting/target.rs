@@ -8,10 +8,12 @@ mod server;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::join;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
@@ -19,7 +21,6 @@ use tokio_postgres::{AsyncMessage, Config};
 
 use self::primary::Primary;
 use self::server::Sighting;
-use super::cleartext::Guarded;
 use super::connection::{Connection, Driven};
 use super::handshake::Handshake;
 use super::health::Health;
@@ -31,7 +32,6 @@ use crate::base::erased::boxed;
 use crate::base::gauge::Gauge;
 use crate::builtin::Result;
 use crate::builtin::config::{CONNECT_TIMEOUT, StoreConfig};
-use crate::builtin::hazard::is_loopback;
 use crate::builtin::net::dial::{connect, dial, handshake, may_be_several_servers, resolve};
 use crate::builtin::net::names::{NameWatch, Names, Trial};
 use crate::builtin::net::ports::blame_port;
@@ -56,6 +56,9 @@ pub(crate) struct Target {
     pub(crate) open: Gauge,
     /// The waiters to wake when a notification arrives.
     pub(crate) wakeups: Arc<Wakeups>,
+    /// Whether the user hasn't chosen a schema, and no connection has shown yet that `public` is the
+    /// obvious one. Later connections aren't checked, because refusing them would lose held locks.
+    pub(crate) checks_search_path: AtomicBool,
 }
 
 /// The result of a successful login at one of several addresses.
@@ -87,8 +90,15 @@ impl Target {
         let mut config = login(parameters)?;
         config.ssl_mode(mode);
 
+        let hosts = hosts(parameters)?;
+        if !sslmode::is_deliberate(parameters, mode, &tls) {
+            let addresses = hosts.iter().map(|host| host.address.as_str());
+            let modes = ["sslmode=verify-full", "sslmode=require", "sslmode=disable"];
+            settings.credentials.require_local(addresses, modes)?;
+        }
+
         Ok(Target {
-            hosts: hosts(parameters)?,
+            hosts,
             config,
             credentials: settings.credentials.clone(),
             tls,
@@ -98,6 +108,7 @@ impl Target {
             primary: Primary::new(),
             open: Gauge::default(),
             wakeups,
+            checks_search_path: AtomicBool::new(false),
         })
     }
 
@@ -138,10 +149,34 @@ impl Target {
             None => boxed(self.connect_to_primary(config)).await?,
         };
 
+        self.check_search_path(&connection)?;
         if !connection.is_direct() {
             self.wakeups.never_come();
         }
         Ok(connection)
+    }
+
+    /// Rejects a search path that looks as if it chose distlock's schema.
+    ///
+    /// Applications often separate their tenants by `search_path`. distlock qualifies every name
+    /// with its own schema, so those tenants would share their locks and results.
+    fn check_search_path(&self, connection: &Connection) -> Result<()> {
+        if let Some(schema) = &connection.preferred_schema
+            && self.checks_search_path.load(Ordering::Relaxed)
+        {
+            let schema = utf8_percent_encode(schema, const { &NON_ALPHANUMERIC.remove(b'_') });
+            return Err(StoreError::permanent(format!(
+                "the connection's `search_path` prefers another schema to `public`, but distlock \
+                 ignores that setting, so programs with different search paths would share their \
+                 locks and results. To keep the data that distlock has stored so far, add \
+                 `schema=public` to the URL. For separate data, add `schema={schema}` and create \
+                 distlock's tables there. Existing locks and results then stay behind in `public`, \
+                 so finished work can run again"
+            )));
+        }
+
+        self.checks_search_path.store(false, Ordering::Relaxed);
+        Ok(())
     }
 
     fn too_slow(&self, address: &str) -> StoreError {
@@ -270,15 +305,6 @@ impl Target {
         Connection::open(driven, Arc::default()).await.map(drop)
     }
 
-    /// Returns the password if it must not be sent to `host` in clear text.
-    fn secret(&self, config: &Config, host: &Host) -> Option<Vec<u8>> {
-        let is_protected = self.credentials.0.is_some()
-            && config.get_ssl_mode() != SslMode::Disable
-            && !is_loopback(&host.address);
-        let password = config.get_password().filter(|_| is_protected)?;
-        Some(password.to_vec())
-    }
-
     /// Logs in over `stream`, and spawns the connection's driver task. When a notification arrives,
     /// the task wakes the waiter whose token is in the payload.
     async fn log_in<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
@@ -292,10 +318,6 @@ impl Target {
         let tls = Handshake {
             tls: &self.tls,
             host: &host.name,
-        };
-        let stream = Guarded {
-            socket: stream,
-            secret: self.secret(config, host),
         };
         let (client, mut connection) = config
             .connect_raw(stream, tls)

@@ -1,9 +1,8 @@
 //! The checks that run after connecting or migrating.
 //!
 //! The checks fail if the database user is missing a privilege. They log a warning if the tables
-//! are missing, are in an unexpected schema, are accessible to public roles, are unlogged, or are
-//! the target of a logical subscription. distlock never moves the tables, because old and new
-//! processes must keep using the same ones.
+//! are missing, are accessible to public roles, are unlogged, or are the target of a logical
+//! subscription.
 //!
 //! Administrators may hide the system catalogs, so each check has its own query. If the server
 //! rejects a query, we only log a warning.
@@ -25,7 +24,6 @@ pub(super) const EXPOSURE: &str = include_str!("../sql/exposure.sql");
 
 /// Tracks which warnings haven't been logged yet, so that each is logged at most once.
 pub(crate) struct Checks {
-    search_path: AtomicBool,
     missing: AtomicBool,
     roles: AtomicBool,
     unlogged: AtomicBool,
@@ -44,9 +42,8 @@ struct Inspection<'a> {
 }
 
 impl Checks {
-    pub(crate) fn new(is_default_schema: bool) -> Checks {
+    pub(crate) fn new() -> Checks {
         Checks {
-            search_path: is_default_schema.into(),
             missing: true.into(),
             roles: true.into(),
             unlogged: true.into(),
@@ -86,17 +83,6 @@ impl Checks {
     }
 
     fn warn_of_exposure(&self, row: &MaybeRow<'_>, schema: &str) -> Result<()> {
-        if let Some(search_path) = row.get::<String>("search_path")?
-            && search_path != schema
-            && self.search_path.swap(false, Ordering::Relaxed)
-        {
-            warn!(target: "distlock", search_path,
-                "distlock ignores `search_path` and uses the `public` schema, so locks and results \
-                 are shared with all users of this database; to silence this warning, choose \
-                 `public` with {}. If you choose another schema, locks and saved results stay \
-                 behind, so finished work can run again", Advice::Schema);
-        }
-
         // This isn't an error, because a program may create the tables after it has connected.
         if row.get("has_tables")? == Some(false) && self.missing.swap(false, Ordering::Relaxed) {
             let text = "distlock's tables don't exist yet, so every call will fail until they do; \

@@ -1,12 +1,11 @@
 -- Checks whether the data in schema $1 is exposed to anonymous users or to a crash. Returns:
 --
--- - `search_path`: the first schema on the search path
 -- - `roles`: the roles that let anonymous users read or change results. Supabase and PostgREST use
 --   `anon`, `authenticated` and `web_anon`.
 -- - `unlogged`: the unlogged tables, which a crash would empty
 -- - `is_subscribed`: whether logical replication writes to the tables
 -- - `has_tables`: whether the schema has the table of locks
-SELECT coalesce(current_schema()::text, current_setting('search_path')) AS search_path, (
+SELECT (
     SELECT string_agg(role, ', ' ORDER BY role)
     FROM (SELECT 'public' UNION SELECT rolname::text FROM pg_roles
         WHERE rolname IN ('anon', 'authenticated', 'web_anon')) roles (role),
