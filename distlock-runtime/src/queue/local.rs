@@ -138,7 +138,7 @@ pub(crate) struct PassedLock {
 /// Limits how many more times, and until when, a lock can be handed over.
 #[derive(Clone, Copy)]
 pub(crate) struct HandOvers {
-    until: Time,
+    pub(super) until: Time,
     left: u64,
 }
 
@@ -532,7 +532,7 @@ impl HandOvers {
     }
 
     /// Returns how many more hand-overs are allowed.
-    pub(crate) fn left(self) -> usize {
+    pub(super) fn left(self) -> usize {
         usize::try_from(self.left).unwrap_or(usize::MAX)
     }
 

@@ -14,6 +14,8 @@
 //!   isn't polled or its runtime is blocked.
 //! - A prefetch gives way to every other call in this process. Cancelling it registers a pending
 //!   release, which the other call then waits for.
+//! - A chain of hand-overs prefetches for no more calls than the previous chain has reached. If the
+//!   functions are too slow for a hand-over, only the first chain wastes its prefetches.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
@@ -22,6 +24,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
+use super::HandOvers;
+use crate::base::clock::Time;
 use crate::base::sync::{Mutex, when};
 use crate::lease::{Parked, RenewalState, Watchdog};
 use crate::request::{Acquisition, Request};
@@ -193,7 +197,22 @@ impl Drop for InFlight {
 
 /// The calls in one local queue that have other keys to acquire, in the order of their arrival.
 #[derive(Default)]
-pub(crate) struct Upcoming(Mutex<BTreeMap<u64, Waiting>>);
+pub(crate) struct Upcoming {
+    calls: Mutex<BTreeMap<u64, Waiting>>,
+    /// `None` until one of the calls has had its turn.
+    chain: Mutex<Option<Chain>>,
+}
+
+/// The calls that receive a queue's lock one after another, from one grant of the store.
+#[derive(Clone, Copy)]
+struct Chain {
+    /// When the hand-overs must stop, which identifies the chain.
+    until: Time,
+    /// How many calls have followed the first one.
+    reached: usize,
+    /// How many calls the previous chain has reached.
+    expected: usize,
+}
 
 struct Waiting {
     /// The request for the call's other keys.
@@ -209,8 +228,28 @@ impl Upcoming {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
 
         let prefetch = None;
-        self.0.lock().insert(number, Waiting { others, prefetch });
+        self.calls.lock().insert(number, Waiting { others, prefetch });
         Registration { list: self, number }
+    }
+
+    /// Records that a call has received the lock, and returns how many more calls are likely to.
+    pub(crate) fn count_turn(&self, hand_overs: HandOvers) -> usize {
+        let mut latest = self.chain.lock();
+        let chain = match *latest {
+            Some(chain) if chain.until == hand_overs.until => Chain {
+                reached: chain.reached + 1,
+                ..chain
+            },
+            previous => Chain {
+                until: hand_overs.until,
+                reached: 0,
+                expected: previous.map_or(usize::MAX, |it| it.reached),
+            },
+        };
+        *latest = Some(chain);
+
+        let likely = chain.expected.saturating_sub(chain.reached);
+        likely.min(hand_overs.left())
     }
 
     /// Calls `begin` for each of the first `count` calls that doesn't have a prefetch yet. Returns the
@@ -221,7 +260,7 @@ impl Upcoming {
         begin: &dyn Fn(&Request) -> Option<InFlight>,
     ) -> Vec<InFlight> {
         let mut started = Vec::new();
-        for call in self.0.lock().values_mut().take(count) {
+        for call in self.calls.lock().values_mut().take(count) {
             if call.prefetch.is_none()
                 && let Some(in_flight) = begin(&call.others)
             {
@@ -234,7 +273,7 @@ impl Upcoming {
 
     /// Cancels all prefetches, because their calls have to wait for another process first.
     pub(crate) fn cancel_all(&self) {
-        let mut calls = self.0.lock();
+        let mut calls = self.calls.lock();
         let prefetches = calls.values_mut().filter_map(|call| call.prefetch.take());
         let prefetches: Vec<_> = prefetches.collect();
         drop(calls);
@@ -254,7 +293,7 @@ pub(crate) struct Registration {
 impl Registration {
     /// Leaves the list, and returns the call's prefetch.
     pub(crate) fn leave(&self) -> Option<Prefetched> {
-        let call = self.list.0.lock().remove(&self.number);
+        let call = self.list.calls.lock().remove(&self.number);
         call?.prefetch.map(Prefetched)
     }
 }

@@ -65,6 +65,35 @@ fn the_hot_key_is_idle_only_before_the_first_call() {
     });
 }
 
+/// Runs `count` calls that each take `time`, and returns the number of requests for their other keys.
+async fn transfers(store: &TestStore, count: usize, time: Duration) -> usize {
+    let (locks, recorder) = Recorder::start(store, true).await;
+    store.delay(ms(1));
+
+    let call = |index| with_hot(&locks, &format!("x{index}")).wait(ms(60_000));
+    let calls = try_join_all((0..count).map(|index| call(index).run(work(time))));
+    behind_a_local_holder(&locks, calls).await.unwrap();
+    recorder.requests().matches('x').count()
+}
+
+/// Each call takes longer than the time for hand-overs, so no prefetch is ever used.
+#[test]
+fn slow_calls_waste_only_the_prefetches_of_their_first_chain() {
+    scenario(async |_, store| {
+        let requests = transfers(&store, 20, ms(300)).await;
+        assert!(requests <= 20 + 15, "{requests}");
+    });
+}
+
+/// A call without a prefetch would keep the hot key idle for another millisecond.
+#[test]
+fn quick_calls_keep_their_prefetches_in_later_chains() {
+    scenario(async |_, store| {
+        assert_eq!(transfers(&store, 160, ms(2)).await, 160);
+        assert!(age() <= ms(10 + 160 * 2 + 40), "{:?}", age());
+    });
+}
+
 #[test]
 fn only_the_first_call_of_a_burst_has_to_merge_its_locks() {
     for others in [["a", "b", "c", "d"], ["w", "x", "y", "z"]] {

@@ -4,8 +4,8 @@
 //! call. For its other keys, it only makes plain attempts.
 //!
 //! 1. The call joins the hot key's local queue, and holds nothing.
-//! 2. A call that gets the hot key *prefetches* the other keys of the calls that the hot key can
-//!    still be handed over to (`queue/prefetch.rs`). Those calls then don't keep the hot key idle.
+//! 2. A call that gets the hot key *prefetches* the other keys of the calls that the hot key is
+//!    likely to be handed over to (`queue/prefetch.rs`). Those calls then don't keep the hot key idle.
 //! 3. At its turn, a call takes its prefetched locks, or else makes one attempt to acquire them.
 //! 4. It combines all its locks into one lease, without a request. When the call ends, it hands the
 //!    hot key over and releases the others (`release/guard/hand_over.rs`).
@@ -148,6 +148,7 @@ impl<'a> Acquiring<'a> {
 
     /// Starts the prefetches of the calls that can receive the hot key after this one.
     fn prefetch_next(&self, upcoming: &Upcoming, hand_overs: HandOvers) {
+        let count = upcoming.count_turn(hand_overs);
         let Some(until) = hand_overs.end().filter(|_| Handle::try_current().is_ok()) else {
             return;
         };
@@ -163,7 +164,7 @@ impl<'a> Acquiring<'a> {
             engine.prefetches.begin(request, &engine.watchdog)
         };
 
-        for in_flight in upcoming.begin_next(hand_overs.left(), &begin) {
+        for in_flight in upcoming.begin_next(count, &begin) {
             task::spawn(prefetch(engine.clone().enter_again(), in_flight, until));
         }
     }
