@@ -4,7 +4,6 @@
 
 // Each module may import only the modules listed after it. A test enforces this.
 pub(crate) mod text;
-#[cfg(feature = "idempotent")]
 pub(crate) mod redact;
 pub(crate) mod log_once;
 pub(crate) mod gauge;

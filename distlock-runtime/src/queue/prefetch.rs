@@ -228,7 +228,9 @@ impl Upcoming {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
 
         let prefetch = None;
-        self.calls.lock().insert(number, Waiting { others, prefetch });
+        self.calls
+            .lock()
+            .insert(number, Waiting { others, prefetch });
         Registration { list: self, number }
     }
 

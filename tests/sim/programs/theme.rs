@@ -80,11 +80,12 @@ impl Theme {
         };
 
         match (self, feature) {
-            (Theme::HangUps(_), Feature::Timeouts) => 6,
+            (Theme::NestedModes, Joins)
+            | (Theme::MovedAttempts, Moves)
+            | (Theme::HangUps(_), Feature::Timeouts) => 6,
             (Theme::Random(bits) | Theme::HotKey(bits) | Theme::HangUps(bits), _) => {
                 u32::from(bits >> feature as u32 & 1 == 1)
             }
-            (Theme::NestedModes, Joins) | (Theme::MovedAttempts, Moves) => 6,
             (Theme::MovedAttempts, LongWork)
             | (Theme::Doubts, Failures)
             | (Theme::Limits, Failures | Lookups | Parameters) => 3,

@@ -5,16 +5,16 @@ use tokio::time::sleep;
 
 use super::slow_store::{SlowStore, with_slow_store};
 use super::*;
-use crate::{LockRequest, Mode};
+use crate::Mode;
 
 /// Runs `script` with each `wait`, and with replies that take up to almost the command timeout.
-fn with_each_wait(script: impl AsyncFn(&dyn Fn(LockRequest) -> LockRequest, LockManager)) {
+fn with_each_wait(script: impl AsyncFn(Duration, LockManager) + Copy) {
     for latency in [600, 2_500].map(ms) {
         for wait in [0, 1, 200, 1_000, 4_000].map(ms) {
             with_slow_store(async |locks, store: SlowStore| {
                 println!("latency {latency:?}, wait {wait:?}");
                 store.delay(latency);
-                script(&|request| request.wait(wait), locks).await;
+                script(wait, locks).await;
             });
         }
     }
@@ -22,25 +22,25 @@ fn with_each_wait(script: impl AsyncFn(&dyn Fn(LockRequest) -> LockRequest, Lock
 
 #[test]
 fn a_free_key_is_acquired() {
-    with_each_wait(async |waiting, locks| {
+    with_each_wait(async |wait, locks| {
         for _ in 0..3 {
-            waiting(locks.lock("k")).run(work(ms(0))).await.unwrap();
+            locks.lock("k").wait(wait).run(work(ms(0))).await.unwrap();
         }
     });
 }
 
 #[test]
 fn several_free_keys_are_acquired() {
-    with_each_wait(async |waiting, locks| {
-        let request = waiting(locks.lock_all(["a", "k"]));
+    with_each_wait(async |wait, locks| {
+        let request = locks.lock_all(["a", "k"]).wait(wait);
         request.run(work(ms(0))).await.unwrap();
     });
 }
 
 #[test]
 fn concurrent_readers_all_acquire_a_free_key() {
-    with_each_wait(async |waiting, locks| {
-        let read = |_| waiting(locks.lock("k").mode(Mode::Read)).run(work(ms(0)));
+    with_each_wait(async |wait, locks| {
+        let read = |_| locks.lock("k").mode(Mode::Read).wait(wait).run(work(ms(0)));
         for outcome in join_all((0..4).map(read)).await {
             outcome.unwrap();
         }
@@ -49,8 +49,8 @@ fn concurrent_readers_all_acquire_a_free_key() {
 
 #[test]
 fn the_loser_of_a_race_for_a_free_key_is_told_that_it_is_busy() {
-    with_each_wait(async |waiting, locks| {
-        let call = || waiting(locks.lock("k")).run(work(ms(10_000)));
+    with_each_wait(async |wait, locks| {
+        let call = || locks.lock("k").wait(wait).run(work(ms(10_000)));
         let (first, second) = tokio::join!(call(), call());
 
         let error = first.and(second).unwrap_err();
@@ -60,17 +60,23 @@ fn the_loser_of_a_race_for_a_free_key_is_told_that_it_is_busy() {
 
 #[test]
 fn a_key_that_this_process_is_releasing_is_acquired() {
-    with_each_wait(async |waiting, locks| {
-        drop(waiting(locks.lock("k")).acquire().await.unwrap());
-        waiting(locks.lock("k")).run(work(ms(0))).await.unwrap();
+    with_each_wait(async |wait, locks| {
+        drop(locks.lock("k").wait(wait).acquire().await.unwrap());
+        locks.lock("k").wait(wait).run(work(ms(0))).await.unwrap();
     });
 }
 
 #[cfg(feature = "idempotent")]
 #[test]
 fn concurrent_calls_all_replay_a_saved_result() {
-    with_each_wait(async |waiting, locks| {
-        let request = || waiting(locks.lock("k")).idempotent(ms(60_000)).name("work");
+    with_each_wait(async |wait, locks| {
+        let request = || {
+            locks
+                .lock("k")
+                .wait(wait)
+                .idempotent(ms(60_000))
+                .name("work")
+        };
         request().run(work(ms(0))).await.unwrap();
 
         for outcome in join_all((0..3).map(|_| request().run(hang()))).await {
