@@ -63,7 +63,8 @@ fn question(name: &Ident, spec: &Spec) -> Error {
         "{problem}, so a call with a different value would receive the first call's result\n\
          If the function is already deployed, add `{name}` to `skip(..)`. Only that keeps its saved \
          results, because a new key runs finished work again, and a new fingerprint makes retries of \
-         earlier calls fail.\n\
+         earlier calls fail. However, if `{name}` names a tenant or a user who isn't in the key, they \
+         already share results; see \"Changing a deployed function\" in the documentation of `#[once]`.\n\
          In a new function:\n\
          - put anything in `{name}` that names the tenant or the user in the key\n\
          - if anything in it describes the work, such as an amount, {compare}\n\

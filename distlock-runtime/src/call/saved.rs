@@ -46,7 +46,8 @@ impl<T: Serialize + DeserializeOwned> Savable for T {}
     message = "a function that saves its result must return a `Result`, but this one returns \
                `{Self}`",
     label = "distlock can't tell a success from a failure, and would replay both",
-    note = "return `Result<{Self}, E>`, and report a failure as `Err`, which isn't saved",
+    note = "return `Result<{Self}, E>`, and report a failure as `Err`, which isn't saved; with \
+            `#[once]`, an `Err` leaves the key in doubt unless you list it in `definite`",
     note = "if the function is already deployed, keep exactly this type inside `Ok`, or its saved \
             results become unreadable"
 )]

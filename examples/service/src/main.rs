@@ -207,7 +207,7 @@ async fn webhook(body: String) -> axum::response::Result<()> {
 #[distributed_lock(
     key = "event:<id>",
     idempotent = "7days", // longer than the sender keeps retrying
-    wait = "2s",          // answer promptly, even while the store is down
+    wait = "2s",          // give up soon, because the sender retries
     max_hold = "1m",
     on_drop = finish,     // keep running if the sender hangs up
 )]

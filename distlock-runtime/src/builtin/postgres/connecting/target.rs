@@ -169,9 +169,10 @@ impl Target {
                 "the connection's `search_path` prefers another schema to `public`, but distlock \
                  ignores that setting, so programs with different search paths would share their \
                  locks and results. To keep the data that distlock has stored so far, add \
-                 `schema=public` to the URL. For separate data, add `schema={schema}` and create \
-                 distlock's tables there. Existing locks and results then stay behind in `public`, \
-                 so finished work can run again"
+                 `schema=public` to the URL. For separate data, choose a schema that no other \
+                 tenant uses, such as `schema={schema}`, and create distlock's tables there. \
+                 Existing locks and results then stay behind in `public`, so finished work can run \
+                 again"
             )));
         }
 
