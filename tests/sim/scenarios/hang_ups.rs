@@ -195,6 +195,43 @@ fn a_handler_commits_even_if_its_function_never_waits_or_asks_to_be_cancelled() 
 }
 
 #[test]
+fn a_handler_commits_a_result_from_inside_a_function_that_would_finish_without_it() {
+    for is_wrapped in [false, true] {
+        scenario(async |locks, _| {
+            let shop = Shop::new(&locks);
+            let steps = shop.steps_of(async move |shop| {
+                let (cart, inner) = (shop.locks.lock("cart"), shop.clone());
+                let check_out = async move {
+                    sleep(ms(2_000)).await;
+                    inner.place(1, 1_000).await
+                };
+
+                if is_wrapped {
+                    finish_on_drop(cart.run(check_out)).await?;
+                } else {
+                    cart.on_drop(OnDrop::Finish).run(check_out).await?;
+                }
+                shop.step("commit", 1_000).await
+            });
+            assert_eq!(steps.await, ["place ends at 3s", "commit ends at 4s"]);
+        });
+    }
+}
+
+#[test]
+fn a_function_with_on_drop_finish_outlives_the_time_limit_of_its_request() {
+    scenario(async |locks, _| {
+        let shop = Shop::new(&locks);
+        let steps = shop.steps_of(async |shop| {
+            let inner = shop.clone();
+            let work = async move { inner.step("work", 100_000).await };
+            shop.locks.lock("k").on_drop(OnDrop::Finish).run(work).await
+        });
+        assert_eq!(steps.await, ["work ends at 100s"]);
+    });
+}
+
+#[test]
 fn a_batch_finishes_if_its_client_leaves_during_the_first_call() {
     scenario(async |locks, _| {
         let shop = Shop::new(&locks);

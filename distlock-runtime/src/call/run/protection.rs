@@ -43,27 +43,28 @@ pub(super) struct Protection {
 
 impl Protection {
     /// Protects the pending function that holds `lease`, if it needs that. A call can move between
-    /// polls, so this also replaces any `protection` that belongs to another future.
+    /// polls, so this also removes the `protections` that belong to other futures.
     ///
-    /// Only the innermost finisher matters, because it keeps running if an outer one is dropped.
-    pub(super) fn update(protection: &mut Option<Protection>, lease: &Lease) {
+    /// An inner finisher would be enough to keep the function running. However, the function may
+    /// still make a call that saves a result, whose work an outer future then has to commit.
+    pub(super) fn update(protections: &mut Vec<Protection>, lease: &Lease) {
         // A reader changes nothing.
         let settings = lease.settings();
         if settings.cancels_on_drop || settings.mode == LockMode::Read {
             return;
         }
 
-        let innermost = finishers::around_caller(|all| all.last().cloned());
-        let Some(future) = innermost.filter(Started::is_of_whole_future) else {
-            *protection = None;
-            return;
-        };
+        finishers::around_caller(|finishers| {
+            protections.retain(|it| finishers.iter().any(|future| future.is(&it.future)));
 
-        if protection.as_ref().is_none_or(|it| !it.future.is(&future)) {
-            future.plain_functions().add(lease);
-            let lease = lease.clone();
-            *protection = Some(Protection { future, lease });
-        }
+            for future in finishers.iter().filter(|it| it.is_of_whole_future()) {
+                if !protections.iter().any(|it| it.future.is(future)) {
+                    future.plain_functions().add(lease);
+                    let (future, lease) = (future.clone(), lease.clone());
+                    protections.push(Protection { future, lease });
+                }
+            }
+        });
     }
 
     /// Returns whether the future was dropped, and its functions have used up their time.

@@ -38,8 +38,8 @@ pub(super) struct Running {
     level: Option<Level>,
     /// Whether the caller is a job or a leader, which drops its calls whenever it has to stop.
     is_in_background: bool,
-    /// Set while a plain function is pending inside a `finish_on_drop` future that protects it.
-    protection: Option<Protection>,
+    /// One for each `finish_on_drop` future around a plain function that is pending.
+    protections: Vec<Protection>,
 }
 
 impl Running {
@@ -81,7 +81,7 @@ impl Running {
         if saves_result {
             finish_enclosing_futures(lease);
         } else {
-            Protection::update(&mut self.protection, lease);
+            Protection::update(&mut self.protections, lease);
         }
     }
 
@@ -133,7 +133,7 @@ fn report_drop(guard: &LockGuard, running: &Running) {
         return;
     }
 
-    let protection = running.protection.as_ref();
+    let protection = running.protections.last();
     let is_overdue = protection.is_some_and(Protection::is_overdue);
     if is_overdue {
         events::stopped_after_drop(lease.request().context.function);
@@ -184,7 +184,7 @@ pub(super) fn begin_to_hold(
         guard: Some(guard),
         level,
         is_in_background: frames::in_background(),
-        protection: None,
+        protections: Vec::new(),
     })
 }
 
