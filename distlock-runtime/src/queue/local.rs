@@ -150,6 +150,8 @@ enum LastReply {
     None,
     /// A caller in this queue acquired the lock.
     Ours(WeakLease),
+    /// A caller in this queue acquired a share of the lock, so the earlier replies are out of date.
+    Shared,
     /// Another caller holds the lock. Its lease expires at `until` unless it is renewed.
     Refused { refusal: Refusal, until: Time },
     /// The last request failed with this message.
@@ -344,6 +346,15 @@ impl LocalQueue {
         matches!(&*self.last_reply.lock(), LastReply::Ours(_))
     }
 
+    /// Records that the store has granted a share of the lock. A new queue stays new, so that its
+    /// callers keep making plain attempts.
+    pub(crate) fn share_granted(&self) {
+        let mut reply = self.last_reply.lock();
+        if !matches!(*reply, LastReply::None) {
+            *reply = LastReply::Shared;
+        }
+    }
+
     /// Records that the store has refused the lock.
     pub(crate) fn refused(&self, refusal: &Refusal) {
         let until = Time::after(refusal.remaining);
@@ -358,11 +369,11 @@ impl LocalQueue {
         *self.last_reply.lock() = LastReply::Failed(error.to_string());
     }
 
-    /// Returns the holder or error that is blocking this queue's waiters, or `None` if there has
-    /// been no reply yet. `owner` is this lock manager's name.
+    /// Returns the holder or error that is blocking this queue's waiters, or `None` if none is
+    /// known. `owner` is this lock manager's name.
     pub(crate) fn refusal(&self, owner: &str) -> Option<Result<Refusal, StoreError>> {
         Some(Ok(match &*self.last_reply.lock() {
-            LastReply::None => return None,
+            LastReply::None | LastReply::Shared => return None,
             LastReply::Failed(text) => return Some(Err(StoreError::transient(text.clone()))),
             LastReply::Refused { refusal, until } => Refusal {
                 remaining: until.remaining(),

@@ -47,6 +47,24 @@ fn concurrent_readers_all_acquire_a_free_key() {
     });
 }
 
+/// The readers overlap, so their local queue outlives the failure.
+#[test]
+fn an_earlier_failure_does_not_fail_later_readers() {
+    scenario(async |locks, store| {
+        store.delay(ms(300));
+        store.fail(1);
+
+        let read = async |index: u64| {
+            sleep(ms(100 * index)).await;
+            let request = locks.lock("k").mode(Mode::Read).wait(ms(200));
+            request.run(work(ms(0))).await
+        };
+        for outcome in join_all((0..100).map(read)).await.into_iter().skip(20) {
+            outcome.unwrap();
+        }
+    });
+}
+
 #[test]
 fn the_loser_of_a_race_for_a_free_key_is_told_that_it_is_busy() {
     with_each_wait(async |wait, locks| {

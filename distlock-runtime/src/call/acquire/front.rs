@@ -61,8 +61,10 @@ impl Acquiring<'_> {
                         .min(Time::after(if is_stuck { grace } else { interval }));
                 match engine.until_or_closed(wake_at, waiting.as_mut()).await? {
                     Some(Some(reached)) => return reached.map(Some),
-                    _ if Time::now() >= self.deadline && queue.is_new() => return Ok(None),
                     _ if Time::now() >= self.deadline => {
+                        if queue.refusal(&engine.owner).is_none() {
+                            return Ok(None);
+                        }
                         let refused = boxed(self.with_name(self.last_refusal(&queue))).await;
                         return Err(self.give_up(refused));
                     }

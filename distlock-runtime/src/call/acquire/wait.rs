@@ -30,6 +30,7 @@ use std::sync::Arc;
 use super::acquiring::{Acquiring, MIN_WAIT};
 use super::attempts::FirstAttempt;
 use super::claim::{NoLock, Refused, accept, granted};
+use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::{Engine, RETRY_PAUSE};
 use crate::lease::Lease;
@@ -89,6 +90,7 @@ impl Acquiring<'_> {
         // The holder of a shared lock doesn't stay at the front, so that the next caller can
         // acquire its own share immediately.
         if request.settings.mode.is_shared() {
+            queue.share_granted();
             drop(at_front.front.take());
             return Ok((lease, None));
         }
@@ -170,6 +172,7 @@ impl Acquiring<'_> {
     ) -> Result<(Lease, bool), NoLock> {
         let request = self.request();
         let engine = &self.call.engine;
+        let reply_is_due = Time::after(request.settings.command_timeout);
         loop {
             let waiting = place.get_or_insert_with(|| {
                 let acquisition = Acquisition::waiting(request.clone());
@@ -185,6 +188,11 @@ impl Acquiring<'_> {
                 .wait_with_heartbeat(self.deadline, waiting.answer())
                 .await?
             else {
+                // The lock may be available, so don't cut the request to join the queue short.
+                if queue.refusal(&engine.owner).is_none() && Time::now() < reply_is_due {
+                    self.deadline = self.deadline_for_an_answer();
+                    continue;
+                }
                 return Err(self.give_up(self.last_refusal(queue)));
             };
 
