@@ -14,8 +14,7 @@ use crate::parse::function::{Binding, Function};
 use crate::parse::template::placeholders;
 use crate::parse::words::{MODE, Word};
 use crate::syntax::returning::Shape;
-use crate::syntax::usage::{self, Use};
-use crate::syntax::{naming, types};
+use crate::syntax::{naming, types, usage};
 
 const MISSING_WINDOW: &str = "`#[once]` needs `idempotent`, which sets how long the result is kept \
     before the same key can run the function again. Choose a time that covers the latest possible \
@@ -119,12 +118,12 @@ fn parameters(function: &Function, spec: &Spec) -> Vec<Parameter> {
 
 /// Returns whether the body reads a field of the parameter such as `order.cents`.
 fn reads_amount(function: &Function, parameter: &Ident) -> bool {
-    let uses = usage::of(&parameter.to_string(), function.body.clone());
-    uses.iter().filter_map(Use::field).any(naming::is_amount)
+    let fields = usage::fields(&parameter.to_string(), function.body.clone());
+    fields.iter().any(|field| naming::is_amount(field))
 }
 
 /// Returns the variables that make up an entire key or placeholder, as `id` does in `"order:<id>"`.
-fn whole_placeholders(spec: &Spec) -> Vec<&Ident> {
+pub(super) fn whole_placeholders(spec: &Spec) -> Vec<&Ident> {
     let mut variables = Vec::new();
     for key in spec.keys.each() {
         match key {

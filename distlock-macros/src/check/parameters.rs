@@ -3,20 +3,21 @@
 //! Neither a name nor a type shows whether a value affects the result, so the user has to say it.
 
 use proc_macro2::Ident;
-use syn::Error;
+use syn::{Error, Type};
 
 use crate::check::Spec;
 use crate::check::fingerprint::Fingerprint;
-use crate::check::once::variable;
+use crate::check::key::Keys;
+use crate::check::once::{variable, whole_placeholders};
 use crate::errors::Errors;
 use crate::parse::function::Function;
-use crate::syntax::usage::{self, Use};
+use crate::syntax::types;
 
 /// Reports each parameter that an idempotent attribute neither has in its key, compares nor skips.
 pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
     for spec in top.all().filter(|spec| spec.is_idempotent()) {
         let receiver = function.sig.receiver().map(|it| Ident::from(it.self_token));
-        if let Some(name) = receiver.filter(|name| !is_stated(name, spec)) {
+        if let Some(name) = receiver.filter(|name| !is_stated(name, None, spec)) {
             errors.push(question(&name, spec));
         }
 
@@ -29,28 +30,28 @@ pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
         for parameter in function.parameters() {
             let name = &parameter.name;
             let is_unused = name.to_string().starts_with('_');
-            if !is_unused && manager != Some(name) && !is_stated(name, spec) {
+            if !is_unused && manager != Some(name) && !is_stated(name, parameter.ty.as_ref(), spec)
+            {
                 errors.push_if(&parameter.conditions, question(name, spec));
             }
         }
     }
 }
 
-fn is_stated(name: &Ident, spec: &Spec) -> bool {
+fn is_stated(name: &Ident, ty: Option<&Type>, spec: &Spec) -> bool {
     let text = name.to_string();
 
-    // A key with one field of a value leaves out the others. A use inside a string, as in
-    // `format!("order:{id}")`, is only found among the mentions.
-    let uses = usage::of(&text, spec.keys.tokens());
-    let is_whole = uses.is_empty() || uses.contains(&Use::Whole);
-    let is_in_key = is_whole && spec.keys.mentions().contains(&text);
+    // An expression such as `key_of(order)` may use only one field, but a number or a string has none.
+    let is_in_key = whole_placeholders(spec).contains(&name)
+        || matches!(&spec.keys, Keys::Expression(list) if variable(list) == Some(name))
+        || ty.is_some_and(types::is_displayed_whole) && spec.keys.mentions().contains(&text);
 
     is_in_key || spec.compared().contains(&text) || spec.skipped.contains(name)
 }
 
 fn question(name: &Ident, spec: &Spec) -> Error {
     let problem = if spec.keys.mentions().contains(&name.to_string()) {
-        format!("only a part of `{name}` is in the key, and the rest isn't compared")
+        format!("the key may have only a part of `{name}`, and the rest isn't compared")
     } else {
         format!("`{name}` isn't in the key and isn't compared")
     };

@@ -5,6 +5,14 @@ use crate::check::rules::tests::{errors, expand};
 /// Each function, and the names that it doesn't account for.
 const UNSTATED: &[(&str, &str)] = &[
     (
+        "#[lock(key = key_of(order), I)] fn pay(order: &Order) {}",
+        "order",
+    ),
+    (
+        r#"#[lock(key = key!("a:<order.id>")?, I)] fn pay(order: &Order) {}"#,
+        "order",
+    ),
+    (
         r#"#[lock(key = "a:<id>", I)] fn pay(id: u64, cents: u64) {}"#,
         "cents",
     ),
@@ -79,6 +87,8 @@ const UNSTATED: &[(&str, &str)] = &[
 ];
 
 const STATED: &[&str] = &[
+    "#[lock(key = key_of(shop, id), I)] fn pay(shop: &str, id: u64) {}",
+    "#[lock(keys = &sorted_ids, I)] fn pay(sorted_ids: BTreeSet<Id>) {}",
     r#"#[lock(key = "a:<id>")] fn pay(&self, id: u64, cents: u64) {}"#,
     r#"#[lock(key = "a:<id>:{day:?}", I)] fn pay(id: u64, day: Day, _unused: u8, _: u8) {}"#,
     r#"#[lock(key = format!("a:{id}"), I, manager = &locks)] fn pay(id: u64, locks: LockManager) {}"#,

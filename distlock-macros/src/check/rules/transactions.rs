@@ -9,7 +9,7 @@ use super::{Subject, Violation};
 use crate::check::Spec;
 use crate::parse::function::Binding;
 use crate::syntax::mentions::Mentions;
-use crate::syntax::usage::{self, Use};
+use crate::syntax::usage;
 use crate::syntax::{naming, types};
 
 const UNSAVED_RESULT: &str = "this function runs in its caller's transaction, so after a rollback, \
@@ -98,8 +98,7 @@ fn is_payment(subject: Subject<'_>, parameter: &Binding) -> bool {
 
     let mut tokens = subject.spec.keys.tokens();
     tokens.extend(subject.function.body.clone());
-    let uses = usage::of(&name, tokens);
-    let mut fields = uses.iter().filter_map(Use::field);
+    let mut fields = usage::fields(&name, tokens).into_iter();
 
-    subject.top.all().any(identifies_work) || fields.any(|it| it == "id" || naming::is_amount(it))
+    subject.top.all().any(identifies_work) || fields.any(|it| it == "id" || naming::is_amount(&it))
 }
