@@ -9,8 +9,7 @@ use super::{Subject, Violation};
 use crate::check::Spec;
 use crate::parse::function::Binding;
 use crate::syntax::mentions::Mentions;
-use crate::syntax::usage;
-use crate::syntax::{naming, types};
+use crate::syntax::{naming, types, usage};
 
 const UNSAVED_RESULT: &str = "this function runs in its caller's transaction, so after a rollback, \
     retries would receive the saved result of work that was undone. Begin and commit the \
