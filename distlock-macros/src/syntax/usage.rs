@@ -15,7 +15,7 @@ pub(crate) fn fields(variable: &str, tokens: TokenStream) -> Vec<String> {
             ([.., other, dot], _) if is(dot, '.') && !is(other, '.') => {}
             (_, [_, sign, ..]) if is(sign, '=') || is(sign, ':') => {}
             (_, [TokenTree::Ident(name), after @ ..]) if name == variable => {
-                uses.extend(field(after))
+                uses.extend(field(after));
             }
             _ => {}
         }

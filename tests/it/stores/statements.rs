@@ -19,15 +19,11 @@ enum Kind {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn a_short_wait_timeout_costs_extra_statements_only_for_idempotent_calls_on_postgres() {
+async fn a_wait_timeout_costs_no_extra_statements_on_postgres() {
     let options = harness::postgres::Postgres::options().setting("log_statement", "all");
     let server = options.start().await;
     let count = async || server.log().matches("LOG:").count();
-
-    // With a short `wait`, an idempotent call needs two extra statements. The first raises the
-    // session's timeouts before the result is saved, and the second lowers them again for the next
-    // acquisition.
-    expect(&server.url(), [(2, 2), (2, 4), (2, 4)], count).await;
+    expect(&server.url(), [2, 2, 2], count).await;
 }
 
 #[cfg(feature = "mysql")]
@@ -37,24 +33,17 @@ async fn a_wait_timeout_costs_no_extra_statements_on_mysql() {
     let server = harness::mysql::Mysql::start("--general-log --log-output=TABLE").await;
     let sql = "SELECT count(*) FROM mysql.general_log WHERE user_host LIKE 'app%'";
     let count = async || server.query(sql).await[0][0].parse().unwrap();
-    expect(&server.url(), [(2, 2), (3, 3), (4, 4)], count).await;
+    expect(&server.url(), [2, 3, 4], count).await;
 }
 
-/// Checks how many statements each `Kind` of call sends. For each kind, `per_call` holds the normal
-/// number, and the number when `wait` is short enough to reduce the acquisition's timeout. `count`
-/// returns how many statements the server has received so far.
-async fn expect(url: &str, per_call: [(usize, usize); 3], count: impl AsyncFn() -> usize) {
+/// Checks that each `Kind` of call sends its number of statements in `per_call`, whatever its `wait`.
+/// `count` returns how many statements the server has received so far.
+async fn expect(url: &str, per_call: [usize; 3], count: impl AsyncFn() -> usize) {
     let locks = connect(url).await;
     let kinds = [Kind::Plain, Kind::Idempotent, Kind::AtMostOnce];
 
-    for (kind, (normal, short)) in kinds.into_iter().zip(per_call) {
-        for (wait, expected) in [
-            (0, normal),
-            (600_000, normal),
-            (5_000, short),
-            (1_000, short),
-            (50, short),
-        ] {
+    for (kind, expected) in kinds.into_iter().zip(per_call) {
+        for wait in [0, 600_000, 5_000, 1_000, 50] {
             let wait = Duration::from_millis(wait);
 
             // Retry the measurement, because a new connection, a sweep or a timeout occasionally

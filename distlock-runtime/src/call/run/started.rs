@@ -145,6 +145,7 @@ impl Started {
         self.plain_functions().dropped = Some(Time::now());
     }
 
+    #[cfg(feature = "idempotent")]
     pub(in crate::call) fn is_detached(&self) -> bool {
         self.0.is_detached.load(Ordering::Relaxed)
     }

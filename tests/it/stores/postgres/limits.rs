@@ -173,10 +173,17 @@ async fn a_key_that_contains_a_nul_byte_is_invalid() {
     lock_and_release(&locks, "a\u{1}b").await;
 }
 
-/// A call with a short `wait` sets short timeouts on its session. The next request may need more
+/// Makes a call whose `ttl` limits its requests to one second. Returns whether it has succeeded.
+async fn call_with_short_ttl(locks: &distlock::LockManager) -> bool {
+    let request = locks.lock(format!("short:{}", uuid::Uuid::new_v4()));
+    let work = async { Ok::<_, LockError>(()) };
+    request.ttl(3 * TIMEOUT).run(work).await.is_ok()
+}
+
+/// A call with a short `ttl` sets short timeouts on its session. The next request may need more
 /// time, so it must not run with those timeouts.
 #[tokio::test]
-async fn a_short_wait_timeout_does_not_shorten_the_statement_timeout_of_the_next_request() {
+async fn a_short_ttl_does_not_shorten_the_statement_timeout_of_the_next_request() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let slow = "CREATE TABLE seen (timeout interval);
@@ -187,17 +194,9 @@ async fn a_short_wait_timeout_does_not_shorten_the_statement_timeout_of_the_next
     database.run(slow).await;
     lock_and_release(&locks, "long").await;
 
-    // The first attempt times out after half of `wait`, so the `statement_timeout` that it sets
-    // must be less than one second.
     eventually("a call with short timeouts", async || {
-        let request = locks
-            .lock(uuid::Uuid::new_v4().to_string())
-            .wait(2 * TIMEOUT);
-        let called = request.run(async { Ok::<_, LockError>(()) }).await;
-        let short = database
-            .query("SELECT FROM seen WHERE timeout < '1s'")
-            .await;
-        called.is_ok() && !short.is_empty()
+        let short = "SELECT FROM seen WHERE timeout < '1s'";
+        call_with_short_ttl(&locks).await && !database.query(short).await.is_empty()
     })
     .await;
 
@@ -206,36 +205,30 @@ async fn a_short_wait_timeout_does_not_shorten_the_statement_timeout_of_the_next
     assert_eq!(database.query(unlimited).await.len(), 0);
 }
 
-/// A short `wait` makes the acquisition set a `statement_timeout` of less than a second, and the
-/// first attempt to release the lock still runs with that timeout.
+/// Another call has set a `statement_timeout` of less than a second, and the first attempt to
+/// release the lock still runs with that timeout.
 #[tokio::test]
-async fn a_slow_release_succeeds_even_if_the_lock_was_acquired_with_a_short_wait_timeout() {
+async fn a_slow_release_succeeds_after_a_call_with_a_short_ttl() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-            PERFORM pg_sleep(1) WHERE NEW.key <> 'warm'; RETURN NULL; END $$;
+            PERFORM pg_sleep(1) WHERE NEW.key = 'slow'; RETURN NULL; END $$;
         CREATE TRIGGER slow AFTER UPDATE ON distlock_locks FOR EACH ROW EXECUTE FUNCTION slow()";
     database.run(slow).await;
     lock_and_release(&locks, "warm").await;
 
-    eventually("an acquisition within its `wait`", async || {
-        let request = locks.lock(uuid::Uuid::new_v4().to_string());
-        let Ok(guard) = request.wait(2 * TIMEOUT).acquire().await else {
-            return false;
-        };
-        guard.release().await.unwrap();
-        true
-    })
-    .await;
+    let guard = locks.lock("slow").acquire().await.unwrap();
+    eventually("a call with short timeouts", || call_with_short_ttl(&locks)).await;
+    guard.release().await.unwrap();
 }
 
-/// Saving a result must use its own `statement_timeout`. With the acquisition's short timeout, a
+/// Saving a result must use its own `statement_timeout`. With another call's short timeout, a
 /// slow save would be cancelled, and there might not be enough time left to retry it.
 #[rstest]
 #[case::idempotent(false)]
 #[case::at_most_once(true)]
 #[tokio::test]
-async fn a_short_wait_timeout_does_not_shorten_the_statement_timeout_for_saving_the_result(
+async fn a_short_ttl_does_not_shorten_the_statement_timeout_for_saving_another_result(
     #[case] is_at_most_once: bool,
 ) {
     let database = Database::create().await;
@@ -249,17 +242,16 @@ async fn a_short_wait_timeout_does_not_shorten_the_statement_timeout_for_saving_
     database.run(record).await;
     lock_and_release(&locks, "warm").await;
 
-    eventually("a call within its `wait`", async || {
-        let request = locks.lock(uuid::Uuid::new_v4().to_string());
-        let request = request.wait(2 * TIMEOUT).idempotent(FOREVER).name("work");
-        let work = async { Ok::<_, LockError>(()) };
-        if is_at_most_once {
-            request.at_most_once().run(work).await.is_ok()
-        } else {
-            request.run(work).await.is_ok()
-        }
-    })
-    .await;
+    let request = locks.lock("k").idempotent(FOREVER).name("work");
+    let work = async {
+        eventually("a call with short timeouts", || call_with_short_ttl(&locks)).await;
+        Ok::<_, LockError>(())
+    };
+    if is_at_most_once {
+        request.at_most_once().run(work).await.unwrap();
+    } else {
+        request.run(work).await.unwrap();
+    }
 
     let saves = "SELECT DISTINCT timeout > '1s' FROM seen WHERE key NOT LIKE '%distlock.mark'";
     assert_eq!(database.query(saves).await, [[Some("t".to_owned())]]);
