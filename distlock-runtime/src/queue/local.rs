@@ -150,8 +150,9 @@ enum LastReply {
     None,
     /// A caller in this queue acquired the lock.
     Ours(WeakLease),
-    /// A caller in this queue acquired a share of the lock, so the earlier replies are out of date.
-    Shared,
+    /// A caller in this queue acquired a share of the lock at this time. The reply before that only
+    /// applies to the callers that were already waiting.
+    Outdated(Time, Box<LastReply>),
     /// Another caller holds the lock. Its lease expires at `until` unless it is renewed.
     Refused { refusal: Refusal, until: Time },
     /// The last request failed with this message.
@@ -350,8 +351,8 @@ impl LocalQueue {
     /// callers keep making plain attempts.
     pub(crate) fn share_granted(&self) {
         let mut reply = self.last_reply.lock();
-        if !matches!(*reply, LastReply::None) {
-            *reply = LastReply::Shared;
+        if !matches!(*reply, LastReply::None | LastReply::Outdated(..)) {
+            *reply = LastReply::Outdated(Time::now(), Box::new(std::mem::take(&mut reply)));
         }
     }
 
@@ -369,11 +370,21 @@ impl LocalQueue {
         *self.last_reply.lock() = LastReply::Failed(error.to_string());
     }
 
-    /// Returns the holder or error that is blocking this queue's waiters, or `None` if none is
-    /// known. `owner` is this lock manager's name.
-    pub(crate) fn refusal(&self, owner: &str) -> Option<Result<Refusal, StoreError>> {
-        Some(Ok(match &*self.last_reply.lock() {
-            LastReply::None | LastReply::Shared => return None,
+    /// Returns the holder or error that is blocking a caller who `arrived` at that time, or `None` if
+    /// none is known. `owner` is this lock manager's name.
+    pub(crate) fn refusal(
+        &self,
+        owner: &str,
+        arrived: Time,
+    ) -> Option<Result<Refusal, StoreError>> {
+        let reply = self.last_reply.lock();
+        let reply = match &*reply {
+            LastReply::Outdated(since, earlier) if arrived <= *since => earlier,
+            reply => reply,
+        };
+
+        Some(Ok(match reply {
+            LastReply::None | LastReply::Outdated(..) => return None,
             LastReply::Failed(text) => return Some(Err(StoreError::transient(text.clone()))),
             LastReply::Refused { refusal, until } => Refusal {
                 remaining: until.remaining(),

@@ -275,7 +275,7 @@ impl<'a> Acquiring<'a> {
 
     /// Returns the refusal to report for a call that timed out in `queue`.
     pub(super) fn last_refusal(&self, queue: &LocalQueue) -> Refused {
-        match queue.refusal(&self.call.engine.owner) {
+        match queue.refusal(&self.call.engine.owner, self.started) {
             Some(Ok(refusal)) => Refused::Held(refusal),
             Some(Err(error)) => Refused::Failed(error),
             None => Refused::out_of_time(),

@@ -39,7 +39,7 @@ impl Acquiring<'_> {
             // time for the reply even if little of `wait` is left. Otherwise, this call would have
             // to send its own request.
             let queue = waiter.queue.clone();
-            if queue.refusal(&engine.owner).is_none() {
+            if queue.refusal(&engine.owner, self.started).is_none() {
                 self.deadline = self.deadline_for_an_answer();
             }
 
@@ -62,7 +62,7 @@ impl Acquiring<'_> {
                 match engine.until_or_closed(wake_at, waiting.as_mut()).await? {
                     Some(Some(reached)) => return reached.map(Some),
                     _ if Time::now() >= self.deadline => {
-                        if queue.refusal(&engine.owner).is_none() {
+                        if queue.refusal(&engine.owner, self.started).is_none() {
                             return Ok(None);
                         }
                         let refused = boxed(self.with_name(self.last_refusal(&queue))).await;

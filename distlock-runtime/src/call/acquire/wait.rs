@@ -189,7 +189,9 @@ impl Acquiring<'_> {
                 .await?
             else {
                 // The lock may be available, so don't cut the request to join the queue short.
-                if queue.refusal(&engine.owner).is_none() && Time::now() < reply_is_due {
+                if queue.refusal(&engine.owner, self.started).is_none()
+                    && Time::now() < reply_is_due
+                {
                     self.deadline = self.deadline_for_an_answer();
                     continue;
                 }
