@@ -160,7 +160,7 @@ impl Context {
         )
     }
 
-    async fn build(&self, builder: LockManagerBuilder) -> LockManager {
+    pub(crate) async fn build(&self, builder: LockManagerBuilder) -> LockManager {
         let manager = builder.build().await.unwrap();
         self.managers.borrow_mut().push(manager.clone());
         manager

@@ -26,7 +26,9 @@ tests![
 ];
 
 async fn acquire_and_release_return_store_errors_during_an_outage(cx: &Context) {
-    let locks = cx.impatient().await;
+    // The repeat of an unanswered request may need a new connection, and waits for it like any call.
+    let builder = cx.builder().command_timeout(SHORT_TTL / 16);
+    let locks = cx.build(builder.connect_timeout(SHORT_TTL / 2)).await;
     for outage in Outage::ALL {
         let held = hold(locks.lock("held").wait(LONG)).await;
         cx.servers().begin(outage).await;
