@@ -222,6 +222,10 @@ impl CallContext {
 
         let (function, key) = (self.function, self.shown.in_spans.then_some(key));
         let call = debug_span!(target: "distlock", "distributed_lock", function, key);
+        if call.is_disabled() {
+            return CallSpans::default();
+        }
+
         let phase = call.in_scope(|| debug_span!(target: "distlock", "acquire"));
         CallSpans(Some((phase, call)))
     }

@@ -34,7 +34,9 @@ pub(crate) fn job_of(key: &str) -> Option<(&str, Option<u64>)> {
         return Some((job, None));
     }
 
-    let (job, run) = key.rsplit_once('@')?;
+    // Every call searches its key, and `rsplit_once` is slow for short strings.
+    let (job, run) = key.split_at(key.bytes().rposition(|it| it == b'@')?);
+    let run = run.strip_prefix('@')?;
     let number = |text: &str| text.parse().ok().filter(|_| !text.starts_with(['0', '+']));
     let due = match run.split_once('/') {
         Some((due, attempt)) if (2..=u64::from(MAX_ATTEMPTS)).contains(&number(attempt)?) => due,

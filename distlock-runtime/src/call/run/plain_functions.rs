@@ -10,7 +10,7 @@ use crate::lease::Lease;
 
 #[derive(Debug, Default)]
 pub(super) struct PlainFunctions {
-    /// One entry for each attribute of each running function.
+    /// A function with several attributes is listed once for each of them.
     running: Vec<PlainFunction>,
     /// When the future was dropped.
     pub(super) dropped: Option<Time>,
