@@ -234,7 +234,7 @@ async fn acquire_from_store(
     if let Some(key) = request.result_key() {
         // An earlier call in this process may have done the work, even though its result hasn't
         // reached the store yet.
-        if let Some(result) = call.engine.watchdog.unsaved.find(key) {
+        if let Some(result) = call.engine.tokens().unsaved_result(key) {
             return Err(NoLock::Done(result));
         }
 
@@ -255,7 +255,7 @@ async fn acquire_from_store(
     let wait = DropGuard::new(acquiring.started, |started| {
         acquisition.reporter().wait_ended(started.age());
     });
-    let (lease, front) = if request.settings.wait.is_none() {
+    let (leased, front) = if request.settings.wait.is_none() {
         (acquiring.with_retries().await?, None)
     } else if acquiring.may_outrun_release() {
         boxed(acquiring.wait_behind_release()).await?
@@ -265,11 +265,13 @@ async fn acquire_from_store(
         boxed(acquiring.wait_for_several()).await?
     };
 
-    job_runs::adopt(&lease);
-    let mut guard = LockGuard::new(acquiring.call, lease, front);
+    let mut guard = LockGuard::new(acquiring.call, leased);
+    guard.holdings.front = front;
+    job_runs::adopt(guard.lease());
+
     // From here on, the guard is responsible for clearing any mark that the acquisition wrote.
     if let Some(first) = acquiring.claim.first_write.take() {
-        guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), Some(first));
+        guard.holdings.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), Some(first));
     }
 
     // Log only now that the guard exists, so that the lock is released if the logger panics.

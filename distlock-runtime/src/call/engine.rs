@@ -32,8 +32,8 @@ use crate::base::clock::{MAX_TIMER, Time};
 use crate::base::gauge::{Counted, Gauge};
 use crate::base::task::IoThread;
 use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
-use crate::lease::Watchdog;
-use crate::queue::{LocalQueues, Prefetches};
+use crate::lease::{Tokens, Watchdog};
+use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site, key_only};
 use crate::store::{Capabilities, Lock, LockMode, Store, StoreError, Unsupported, result_tail};
 use crate::types::error::{RetryPause, invalid};
@@ -51,9 +51,8 @@ pub(crate) struct Engine {
     pub(crate) store: Arc<dyn Store>,
     /// The holder's display name.
     pub(crate) owner: Arc<str>,
-    pub(crate) watchdog: Arc<Watchdog>,
+    pub(crate) watchdog: Watchdog,
     pub(crate) queues: Arc<LocalQueues>,
-    pub(crate) prefetches: Arc<Prefetches>,
     pub(crate) defaults: Defaults,
     /// The number of calls that are waiting for a lock or for the store.
     waiters: Gauge,
@@ -101,11 +100,10 @@ impl Engine {
 
         Engine {
             number: NUMBER.fetch_add(1, Ordering::Relaxed),
-            watchdog: Arc::new(Watchdog::start(store.clone(), admission)),
+            watchdog: Watchdog::start(store.clone(), admission),
             store,
             owner: owner.into(),
             queues: Arc::default(),
-            prefetches: Arc::default(),
             defaults,
             waiters: Gauge::default(),
             result_pollers: Gauge::default(),
@@ -186,6 +184,10 @@ impl Engine {
         self.watchdog.admission()
     }
 
+    pub(crate) fn tokens(&self) -> &Arc<Tokens> {
+        &self.watchdog.tokens
+    }
+
     /// Builds a request, without contacting the store.
     ///
     /// This applies the defaults, validates the options, and checks that the store supports them.
@@ -224,7 +226,7 @@ impl Engine {
         }
 
         let capabilities = self.capabilities(keys.given_first().as_str());
-        let request = Request {
+        let request = Arc::new(Request {
             engine: self.number,
             origin: AssertUnwindSafe(Arc::downgrade(self) as Weak<dyn Any + Send + Sync>),
             site,
@@ -237,10 +239,8 @@ impl Engine {
             context,
             attempts: 0.into(),
             is_unmarked: false.into(),
-            left_until: OnceLock::new(),
-            first_release: OnceLock::new(),
             suspended: OnceLock::new(),
-        };
+        });
 
         for key in request.keys.iter() {
             let lock = request.lock(key, "", settings.command_timeout);
@@ -251,7 +251,7 @@ impl Engine {
 
         #[cfg(feature = "idempotent")]
         self.conflicts.record(&request);
-        Ok(Arc::new(request))
+        Ok(request)
     }
 
     /// Validates a key supplied by an operator, which includes checking the store's own
@@ -354,12 +354,6 @@ impl Engine {
     /// for the task, and still allows it to acquire locks.
     pub(crate) fn delay_shutdown(self: &Arc<Self>) -> impl Send + Sync + use<> {
         (self.guards.count(), self.clone().enter_again())
-    }
-
-    /// Releases any of `keys` that were only prefetched for another call. Returns whether this
-    /// process is now releasing any of `keys`, for that reason or another.
-    pub(super) fn make_way_for(&self, keys: &Keys) -> bool {
-        self.prefetches.cancel(keys) || self.watchdog.is_releasing(keys)
     }
 
     pub(super) fn has_max_waiters(&self) -> bool {

@@ -16,8 +16,7 @@
 //! # Invariants
 //!
 //! - A call can be dropped at any `.await`. Anything that it may have written to the store
-//!   therefore has an owner whose `Drop` passes the cleanup to the watchdog. The owner is a `Claim`
-//!   or a `StoreWait` until the lock is granted, and a [`LockGuard`] afterwards.
+//!   therefore has an owner whose `Drop` passes the cleanup to the watchdog. See `lease/owner.rs`.
 //! - The body starts only while the lease is held, and is dropped before the lock is released.
 //! - A function with several attributes is one call, with one start and one result (`run/stack.rs`).
 //! - A call with several keys waits for them in sorted order, so such calls can't deadlock with

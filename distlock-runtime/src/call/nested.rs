@@ -54,6 +54,10 @@ pub(super) struct NestedCall<'a> {
 impl<'a> NestedCall<'a> {
     /// Returns `None` if the calling task holds none of the request's keys.
     pub(super) fn of(engine: &Engine, request: &'a Arc<Request>) -> Option<NestedCall<'a>> {
+        if !frames::any() {
+            return None;
+        }
+
         let held: Vec<_> = request
             .keys
             .iter()
@@ -142,7 +146,7 @@ impl<'a> NestedCall<'a> {
             }
 
             // A sibling that was dropped keeps its turn until it has closed its mark.
-            if taken.is_none() && engine.watchdog.is_releasing(&request.keys) {
+            if taken.is_none() && engine.tokens().is_releasing(&request.keys) {
                 engine.watchdog.released(request).await;
                 taken = lock.clone().try_acquire_many_owned(permits).ok();
             }
@@ -242,7 +246,7 @@ impl<'a> NestedCall<'a> {
         };
 
         // An earlier call in this process may have a result that hasn't reached the store yet.
-        if let Some(result) = engine.watchdog.unsaved.find(key) {
+        if let Some(result) = engine.tokens().unsaved_result(key) {
             return Err(NoLock::Done(result));
         }
 

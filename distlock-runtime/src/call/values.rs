@@ -5,7 +5,6 @@
 //! Each request first acquires a permit for its [`Purpose`] and is then sent once. Use
 //! [`Engine::retry`] to retry a request after transient errors.
 
-use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -132,7 +131,7 @@ impl Engine {
         acquisition.note_time();
         // The default `Store::replace_result` briefly locks the key. Create the guard before
         // sending the request, so that the lock is released even if this future is dropped.
-        let release = DropGuard::new((), |()| self.watchdog.release(acquisition.clone()));
+        let release = self.tokens().ask(acquisition.clone());
 
         let locks = acquisition.locks(request.settings.command_timeout);
         let (starts_attempt, holder) = match purpose {
@@ -150,7 +149,7 @@ impl Engine {
             .watch(self.store.replace_result(lock, old, new, keep))
             .await;
         if !found.as_ref().is_err_and(StoreError::is_unsettled) {
-            DropGuard::dismiss(release);
+            release.forget();
         }
 
         let found = found?;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::Lease;
-use super::retention::Retained;
+use super::retention::Retentions;
 use crate::LostReason;
 use crate::base::clock::Time;
 use crate::request::Mark;
@@ -30,7 +30,7 @@ pub(super) struct MarkState {
     /// Whether the lease is a permit that the calls inside `recover` may use, one at a time.
     is_lent_to_recover: bool,
     /// The work that keeps this call's attempt going although its lock is lost.
-    pub(super) retained: Weak<Retained>,
+    pub(super) retentions: Retentions,
 }
 
 /// # Recovery

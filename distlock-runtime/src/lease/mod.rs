@@ -13,18 +13,9 @@
 //!   └───┘ a renewal succeeds in time
 //! ```
 //!
-//! The watchdog is a thread that maintains a schedule (`schedule.rs`) of leases to renew and
-//! *cleanups* to run. A cleanup (`cleanup.rs`) is a release that is retried in the background.
-//!
-//! # Steps
-//!
-//! 1. Once the store has granted the lock, [`Watchdog::watch`] creates the lease and schedules its
-//!    first renewal.
-//! 2. The watchdog renews the lease at intervals of about a third of its `ttl` (`timing.rs`,
-//!    `renewals.rs`).
-//! 3. The call removes the lease from the schedule, ends it, and releases the lock (`release.rs`).
-//!    If the call has a result to save, renewals continue until the store has saved it.
-//! 4. If the call is dropped or its release fails, a cleanup releases the lock (`cleanup_task.rs`).
+//! A lease belongs to one call, but its token can outlive that call. Each token therefore has a
+//! record (`record.rs`) with its own state machine (`state.rs`). The token's owner (`owner.rs`) and
+//! the watchdog both drive that machine, and find the records in one table (`tokens.rs`).
 //!
 //! # Invariants
 //!
@@ -36,28 +27,26 @@
 //! - Every phase change is a compare-and-swap, and none leads from `Ended` or `Lost` back to
 //!   `Until`. This means that a late renewal can't revive a lease, and that a loss is announced
 //!   exactly once.
-//! - Only a token's last user releases it. A result whose lock is still in use is saved by a task
-//!   that can't release anything (`save_task.rs`), rather than by a cleanup.
 //!
-//! A nested call's lease has no deadline of its own (`nesting.rs`). Work that outlives its call can
-//! delay the release (`retention.rs`).
+//! A nested call's lease has no token or deadline of its own (`nesting.rs`). Work that outlives its
+//! call can delay the end of its lease (`retention.rs`).
 
 mod phase;
 mod nesting;
 mod retention;
 mod timing;
+mod state;
+mod retry;
+mod record;
+mod tokens;
+mod owner;
+mod waiting;
 mod watchdog;
 mod thread;
 mod renewals;
-mod cleanup_task;
 mod release;
 mod save_task;
 mod save;
-mod shared;
-mod schedule;
-mod cleanup;
-mod pending;
-mod unsaved;
 mod transaction;
 
 use std::fmt;
@@ -70,16 +59,19 @@ use futures_util::future::select_all;
 use futures_util::task::AtomicWaker;
 use tokio::sync::{Notify, Semaphore};
 
+pub(crate) use self::owner::{Leased, PATIENCE, TokenGuard};
 use self::phase::{AtomicPhase, Phase};
-pub(crate) use self::release::{ReleaseOutcome, release, shorten};
-pub(crate) use self::retention::{MinHold, Retention};
+use self::record::TokenRecord;
+pub(crate) use self::release::{NotReleased, expire_after};
+pub(crate) use self::retention::{Retained, Retention};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::save::{TOMBSTONE, save};
-pub(crate) use self::timing::{RenewalState, deadline};
-pub(crate) use self::watchdog::{Parked, Watchdog};
+pub(crate) use self::timing::deadline;
+pub(crate) use self::tokens::Tokens;
+pub(crate) use self::watchdog::Watchdog;
 use crate::base::clock::Time;
 use crate::base::process::Process;
-use crate::base::sync::{Mutex, MutexGuard, when};
+use crate::base::sync::{Mutex, when};
 use crate::events::Reporter;
 use crate::request::{Acquisition, Request};
 use crate::types::key::Key;
@@ -88,7 +80,7 @@ use crate::{FencingToken, LockError, LostReason, events};
 
 #[cfg(test)]
 thread_local! {
-    /// Lets the simulation see each lease that the watchdog creates.
+    /// Lets the simulation see each lease that has a token.
     pub(crate) static ON_WATCH: std::cell::Cell<fn(&Lease)> = const { std::cell::Cell::new(|_| ()) };
 }
 
@@ -124,11 +116,9 @@ pub struct Lease(Arc<Inner>);
 /// thousands of leases, renewals spend most of their time waiting for memory.
 #[repr(C)]
 struct Inner {
-    /// The renewal state, which is set while the lease is in the watchdog's schedule. It is only
-    /// modified while holding the schedule's mutex.
-    progress: Mutex<Option<RenewalState>>,
-    /// A unique ID. The watchdog's schedule uses it to break ties between leases that are due at
-    /// the same time.
+    /// The record of the lease's token. A nested call has none.
+    record: Weak<TokenRecord>,
+    /// A unique ID, which is higher than those of all outer leases.
     number: u64,
     state: AtomicPhase,
     process: Process,
@@ -163,9 +153,7 @@ struct Inner {
     /// The leases of the function's other attributes.
     stacked: Mutex<Vec<WeakLease>>,
     transaction: transaction::Transaction,
-    /// The state that all [`Retention`]s share. This is `None` once the lease is *sealed*, which
-    /// means that its release has started and it can no longer be retained.
-    retention: Mutex<Option<Weak<retention::Retained>>>,
+    retentions: Mutex<retention::Retentions>,
     /// One read-write lock per key, which provides mutual exclusion between concurrent nested
     /// calls.
     nested_locks: OnceLock<Box<[Arc<Semaphore>]>>,
@@ -286,19 +274,19 @@ impl Lease {
         Lease::new(
             acquisition,
             None,
+            Weak::new(),
             Box::default(),
             Time::default(),
-            Phase::Ended,
         )
     }
 
-    /// Creates a lease, without adding it to the schedule.
+    /// Creates a lease, which isn't valid until its phase is started.
     fn new(
         acquisition: Acquisition,
         fencing_token: Option<FencingToken>,
+        record: Weak<TokenRecord>,
         outer: Box<[Lease]>,
         acquired: Time,
-        phase: Phase,
     ) -> Lease {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         Lease(Arc::new(Inner {
@@ -309,32 +297,34 @@ impl Lease {
             outer,
             fencing_token: Mutex::new(fencing_token),
             acquired,
-            state: AtomicPhase::new(phase),
+            state: AtomicPhase::new(Phase::Ended),
             process: Process::current(),
             lost_at: OnceLock::new(),
             lost_key: AtomicUsize::new(0),
             lost: Notify::new(),
             stop: stopping::Stop::default(),
             number: NUMBER.fetch_add(1, Ordering::Relaxed),
-            progress: Mutex::default(),
+            record,
             body: AtomicWaker::new(),
             nested: Mutex::default(),
             stacked: Mutex::default(),
             transaction: transaction::Transaction::default(),
-            retention: Mutex::new(Some(Weak::new())),
+            retentions: Mutex::default(),
             nested_locks: OnceLock::new(),
         }))
     }
 
-    /// Returns whether an ended lease is still being renewed because its result hasn't been saved
-    /// yet. If so, its locks are still held in the store.
-    pub(crate) fn is_kept_for_result(&self) -> bool {
-        self.progress()
-            .is_some_and(|progress| Time::now() < progress.end())
+    /// Returns how much longer the lock of an ended lease is valid, if it is still being renewed for
+    /// an unsaved result. Otherwise, returns zero.
+    pub(crate) fn kept_for(&self) -> Duration {
+        let record = self.0.record.upgrade();
+        let renewal = record.and_then(|record| record.entry.lock().active_renewal());
+        renewal.map_or_default(|renewal| renewal.end().remaining())
     }
 
-    fn progress(&self) -> MutexGuard<'_, Option<RenewalState>> {
-        self.0.progress.lock()
+    /// Returns the state of the lease's token.
+    fn state(&self) -> Option<state::State> {
+        Some(self.0.record.upgrade()?.entry.lock().state)
     }
 
     pub(crate) fn request(&self) -> &Arc<Request> {
@@ -450,13 +440,15 @@ impl Lease {
     ///
     /// Returns the reason for the loss if the lock had already been lost.
     pub(crate) fn end(&self) -> Result<Duration, LostReason> {
+        let deadline = match self.phase() {
+            Phase::Until(deadline) => deadline,
+            Phase::Lost(reason) => return Err(reason),
+            Phase::Ended => return Ok(Duration::ZERO),
+        };
+
         // A lease whose deadline has passed is lost, even if nobody has noticed that yet.
         let now = Time::now();
-        match self.phase() {
-            Phase::Until(deadline) => self.check_at(deadline, now)?,
-            Phase::Lost(reason) => return Err(reason),
-            Phase::Ended => {}
-        }
+        self.check_at(deadline, now)?;
 
         match self
             .0
@@ -587,8 +579,8 @@ mod tests {
     #[test]
     fn a_late_renewal_does_not_revive_a_lease() {
         let now = Time::now();
-        let acquisition = Acquisition::new(Arc::new(Request::nothing()));
-        let lease = Lease::new(acquisition, None, Box::default(), now, Phase::Until(now));
+        let lease = Lease::none();
+        lease.0.state.start(Phase::Until(now));
 
         assert!(!lease.extend(Time::FAR_FUTURE, now));
         assert!(!lease.is_held());

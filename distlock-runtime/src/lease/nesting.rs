@@ -42,13 +42,8 @@ impl Lease {
 
         let acquired = first.0.acquired;
         let acquisition = first.0.acquisition.clone().taken_over(request);
-        let lease = Lease::new(
-            acquisition,
-            token,
-            outer.into(),
-            acquired,
-            Phase::Until(Time::FAR_FUTURE),
-        );
+        let lease = Lease::new(acquisition, token, Weak::new(), outer.into(), acquired);
+        lease.0.state.start(Phase::Until(Time::FAR_FUTURE));
 
         // Register with the outer leases, so that they wake this call's task when they end.
         for outer in &lease.0.outer {
@@ -196,12 +191,11 @@ pub(super) fn ancestors(outer: &[Lease]) -> Box<[Lease]> {
 mod tests {
     use super::*;
     use crate::LostReason;
-    use crate::request::Acquisition;
 
     fn root() -> Lease {
-        let acquisition = Acquisition::new(Arc::new(Request::nothing()));
-        let phase = Phase::Until(Time::FAR_FUTURE);
-        Lease::new(acquisition, None, Box::default(), Time::now(), phase)
+        let lease = Lease::none();
+        lease.0.state.start(Phase::Until(Time::FAR_FUTURE));
+        lease
     }
 
     fn nested_in(outer: &[&Lease]) -> Lease {
@@ -222,9 +216,9 @@ mod tests {
         assert!(last.is_held() && last.check().is_ok());
 
         let retention = last.retain().unwrap();
-        assert!(!first.seal() && !previous.seal());
+        assert!(first.seal().is_some() && previous.seal().is_some());
         drop(retention);
-        assert!(first.seal() && last.retain().is_none());
+        assert!(first.seal().is_none() && last.retain().is_none());
 
         first.lose(LostReason::Revoked, 0);
         assert_eq!(last.check(), Err(LostReason::Revoked));

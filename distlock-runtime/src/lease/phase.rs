@@ -34,6 +34,11 @@ impl AtomicPhase {
         AtomicPhase(AtomicU64::new(phase.encode()))
     }
 
+    /// Sets the first phase of a lease that no other thread can see yet.
+    pub(super) fn start(&self, phase: Phase) {
+        self.0.store(phase.encode(), Ordering::Release);
+    }
+
     pub(super) fn phase(&self) -> Phase {
         Phase::decode(self.0.load(Ordering::Acquire))
     }

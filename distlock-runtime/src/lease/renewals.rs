@@ -3,7 +3,7 @@
 //! 1. The leases are grouped by how much time they have left, and split into batches. Each batch
 //!    runs as one task and makes one call to `Store::renew`.
 //! 2. A lease is extended once all of its locks have been extended, and is lost if any of them is
-//!    lost. After an error, the schedule retries the renewal until the lease's deadline.
+//!    lost. After an error, the renewal is retried until the lease's deadline.
 //! 3. A slow request isn't abandoned early, because a retry would be no faster. Its timeout is
 //!    therefore all the time that the leases have left. In the meantime, pings distinguish a slow
 //!    store from a dead connection: if the store answers a later ping but not the renewal, the
@@ -12,7 +12,7 @@
 //! Stores without shards aren't pinged. For them, the timeout is half of the remaining time
 //! instead.
 //!
-//! Invariant: the schedule receives exactly one [`Verdict`] for each renewal, even if the store
+//! Invariant: a record receives exactly one [`Verdict`] for each renewal, even if the store
 //! panics or omits a reply. Until the verdict arrives, no other renewal is sent for that lease.
 
 use std::future::pending;
@@ -25,9 +25,10 @@ use futures_util::future::{Either, select};
 use tokio::time::sleep;
 
 use super::Lease;
-use super::schedule::MAX_RENEWALS;
-use super::shared::Shared;
+use super::record::{DueRenewal, Entry};
+use super::state::Event;
 use super::timing::Verdict;
+use super::tokens::Tokens;
 use crate::LostReason;
 use crate::base::clock::Time;
 use crate::base::erased::sort_by_key;
@@ -36,12 +37,16 @@ use crate::request::key_only;
 use crate::store::{Lock, Renewed, StoreError};
 use crate::types::options::COMMAND_TIMEOUT;
 
+/// The maximum number of leases in one request. This is limited because a server doesn't respond to
+/// anybody else while it is processing a batch.
+const MAX_RENEWALS: usize = 256;
+
 /// The minimum time between the start of a failed ping and the start of the next one.
 const PING_PAUSE: Duration = Duration::from_millis(200);
 
 /// One batch of renewals in flight.
 pub(super) struct Renewals {
-    shared: Arc<Shared>,
+    tokens: Arc<Tokens>,
     /// A timestamp taken before the request was sent. The leases' new deadlines are calculated from
     /// it.
     sent: Time,
@@ -55,7 +60,7 @@ struct Renewal {
     due: Time,
     /// How many of the lease's locks haven't been extended yet.
     open: AtomicUsize,
-    /// Whether the schedule has received the verdict for this renewal.
+    /// Whether the record has received the verdict for this renewal.
     is_over: AtomicBool,
 }
 
@@ -65,23 +70,13 @@ impl Renewals {
     /// A batch has a single timeout, so it only contains leases whose remaining times are within a
     /// factor of two of each other. Otherwise, one short lease would make the others time out
     /// early.
-    pub(super) fn send(shared: &Arc<Shared>, leases: Vec<(Lease, Time)>, now: Time) {
-        // A lease may end during the sort, so read its remaining time only once.
-        let with_magnitude = |(lease, due)| {
-            (
-                time_left(&lease, now).as_millis().checked_ilog2(),
-                lease,
-                due,
-            )
-        };
-        let mut leases: Vec<_> = leases.into_iter().map(with_magnitude).collect();
-        sort_by_key(&mut leases, |(magnitude, ..)| *magnitude);
+    pub(super) fn send(tokens: &Arc<Tokens>, mut due: Vec<DueRenewal>, now: Time) {
+        let magnitude = |renewal: &DueRenewal| renewal.left.as_millis().checked_ilog2();
+        sort_by_key(&mut due, magnitude);
 
-        for batch in leases
-            .chunk_by(|(one, ..), (other, ..)| one == other)
-            .flat_map(|alike| alike.chunks(MAX_RENEWALS))
-        {
-            let renewal = |(_, lease, due): &(_, Lease, Time)| {
+        let alike = due.chunk_by(|one, other| magnitude(one) == magnitude(other));
+        for batch in alike.flat_map(|alike| alike.chunks(MAX_RENEWALS)) {
+            let renewal = |DueRenewal { lease, due, .. }: &DueRenewal| {
                 lease.check_horizons(now);
                 Renewal {
                     lease: lease.clone(),
@@ -91,34 +86,27 @@ impl Renewals {
                 }
             };
 
-            let batch = batch.iter().map(renewal).collect();
-            task::spawn(
-                Renewals {
-                    shared: shared.clone(),
-                    sent: now,
-                    batch,
-                }
-                .run(),
-            );
+            let renewals = Renewals {
+                tokens: tokens.clone(),
+                sent: now,
+                batch: batch.iter().map(renewal).collect(),
+            };
+            let left = batch.iter().map(|renewal| renewal.left).min();
+            task::spawn(renewals.run(left.unwrap_or_default()));
         }
     }
 
-    async fn run(self) {
+    /// Sends the batch. `left` is the time that its shortest lease has left.
+    async fn run(self, left: Duration) {
         let Some(first) = self.batch.first().map(|renewal| renewal.lease.request()) else {
             return;
         };
 
-        let left = self
-            .batch
-            .iter()
-            .map(|renewal| time_left(&renewal.lease, self.sent))
-            .min()
-            .unwrap_or_default();
         let command_timeout = first.settings.command_timeout;
         // Without pings, a dead connection can only be detected by the timeout, so the timeout has
         // to leave time for another attempt.
         let has_pings = self
-            .shared
+            .tokens
             .store
             .capabilities(first.keys.first().as_str())
             .shard
@@ -145,7 +133,7 @@ impl Renewals {
             }
         };
 
-        let renewing = self.shared.store.renew(&locks, &answer);
+        let renewing = self.tokens.store.renew(&locks, &answer);
         if !has_pings {
             return renewing.await;
         }
@@ -199,7 +187,7 @@ impl Renewals {
                 is_of_holder: true,
                 ..key_only(key.as_str(), timeout)
             };
-            let Err(error) = self.shared.store.ping(lock).await else {
+            let Err(error) = self.tokens.store.ping(lock).await else {
                 // The renewal may need one more round trip than the ping, so wait for as long as
                 // the ping took. That time can include connecting and logging in, so cap the wait
                 // to leave most of the lease for a retry.
@@ -208,7 +196,7 @@ impl Renewals {
                 return sleep(round_trip.max(earliest.remaining())).await;
             };
 
-            self.shared.admission.breaker.record_key(key, Some(&error));
+            self.tokens.admission.breaker.record_key(key, Some(&error));
 
             // The ping failed, so the renewal might have been lost too. Remove the minimum wait of
             // `left / 2`, so that the renewal is retried soon after a ping succeeds.
@@ -238,7 +226,7 @@ impl Renewals {
         };
 
         if let Some(key) = renewal.lease.request().keys.iter().nth(key) {
-            self.shared
+            self.tokens
                 .admission
                 .breaker
                 .record_key(key, answer.as_ref().err());
@@ -260,15 +248,15 @@ impl Renewals {
             // The call may have handed the lock over while this renewal was in flight. In that
             // case, the loss applies to the new holder, which uses the same token.
             Ok(Renewed::Lost) if lease.has_ended() && lease.settings().wait.is_some() => {
-                self.shared.lose(lease.acquisition().token_at(key), reason);
+                self.tokens.lose(lease.acquisition().token_at(key), reason);
             }
             // Report the loss even if an error for another of the lease's locks has already ended
             // the renewal.
             Ok(Renewed::Lost) => lease.lose(reason, key),
             _ if !first => {}
             Ok(Renewed::Extended) => match lease.remaining() {
-                // The reply arrived after the deadline, so the lease wasn't extended and has been
-                // removed from the schedule. This check announces the loss.
+                // The reply arrived after the deadline, so the lease wasn't extended and is no
+                // longer renewed. This check announces the loss.
                 Duration::ZERO => _ = lease.check(),
                 remaining => {
                     reporter.renewed(now.saturating_since(renewal.due), remaining);
@@ -277,33 +265,22 @@ impl Renewals {
             },
             // The lease of a finished call has ended, but its lock lasts while the result is saved.
             Err(error) if lease.has_ended() => {
-                reporter.renewal_failed(&error, time_left(lease, now));
+                reporter.renewal_failed(&error, lease.kept_for());
             }
             Err(error) => reporter.renewal_failed(&error, lease.remaining()),
         }
     }
 
-    /// Passes a renewal's verdict to the schedule. Returns `false` if the renewal already has one.
+    /// Passes a renewal's verdict to its record. Returns `false` if the renewal already has one.
     fn end(&self, renewal: &Renewal, verdict: Verdict, now: Time) -> bool {
         let first = !renewal.is_over.swap(true, Ordering::AcqRel);
         if first {
-            self.shared.add(|schedule| {
-                (
-                    schedule.answered(&renewal.lease, verdict, self.sent, now),
-                    (),
-                )
-            });
+            let lease = &renewal.lease;
+            let token = self.tokens.of(lease);
+            token.update(|entry| entry.renewed(lease, verdict, self.sent, now));
         }
         first
     }
-}
-
-/// Returns the time until a lease in the schedule has to be given up.
-fn time_left(lease: &Lease, now: Time) -> Duration {
-    lease
-        .progress()
-        .map(|progress| progress.end().saturating_since(now))
-        .unwrap_or_default()
 }
 
 impl Drop for Renewals {
@@ -313,5 +290,37 @@ impl Drop for Renewals {
         for renewal in &self.batch {
             self.end(renewal, Verdict::Unknown, Time::now());
         }
+    }
+}
+
+/// # Signs of a loss that don't come from the lease's own renewal
+impl Tokens {
+    /// Handles the loss of the lock with this token, either by stopping the call that holds it or by
+    /// preventing the next local caller from taking it over.
+    pub(super) fn lose(self: &Arc<Self>, token: &str, reason: LostReason) {
+        for lease in self.withdraw(token, &|_| ()) {
+            lease.lose(reason, lease.acquisition().index_of(token).unwrap_or(0));
+        }
+    }
+
+    /// Asks the store right away whether the lock with this token still exists, after a sign that the
+    /// store has lost data. If that lock is being handed over, it is released instead.
+    pub(super) fn verify(self: &Arc<Self>, token: &str) {
+        let now = Time::now();
+        self.withdraw(token, &|it| {
+            it.renewal = it.renewal.map(|it| it.due_at(now))
+        });
+    }
+
+    /// Withdraws any offer of the lock with this token, applies `change`, and returns the lock's lease.
+    fn withdraw(self: &Arc<Self>, token: &str, change: &dyn Fn(&mut Entry)) -> Vec<Lease> {
+        let withdraw = |entry: &mut Entry| {
+            entry.state.step(Event::Withdraw, Time::now());
+            change(entry);
+            entry.lease.clone()
+        };
+
+        let found = self.scheduled(&|entry| entry.locks.has_token(token));
+        found.iter().filter_map(|it| it.update(withdraw)).collect()
     }
 }

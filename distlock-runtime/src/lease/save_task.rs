@@ -1,31 +1,69 @@
 //! Saves a finished call's result on the watchdog's runtime, and retries until the store has
 //! accepted or rejected it. `save.rs` sends the requests.
 //!
-//! A [`SaveTask`] never releases a lock, because an outer call, a blocking closure or the next local
-//! caller may be using its token. It isn't a `Cleanup` and can't turn into one: however it ends,
-//! even after a panic in the store or the logger, it only returns a [`Fate`].
+//! A save never releases a lock, because an outer call, a blocking closure or the next local caller
+//! may be using its token. However it ends, even after a panic in the store or the logger, it only
+//! tells the token's record that it has ended.
 //!
-//! Like a cleanup, it waits out an outage, and uses the lock manager's command timeout.
+//! Like the watchdog's releases, it waits out an outage, and uses the lock manager's command timeout.
 
-use std::future::poll_fn;
-use std::pin::pin;
-use std::task::Poll;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
 
-use super::cleanup::Streak;
+use super::Lease;
+use super::retry::pause_after_failures;
 use super::save::{renew_unsaved, save, save_tombstone};
-use super::schedule::MAX_CLEANUPS;
-use super::shared::Shared;
+use super::state::Event;
+use super::tokens::{TokenRef, Tokens};
 use crate::admission::Lane;
 use crate::base::clock::Time;
-use crate::events;
+use crate::base::erased::boxed;
 use crate::request::{Acquisition, CallResult, Fate};
 use crate::store::StoreError;
+use crate::{LostReason, events};
+
+/// Saves the result in `locks`, which the record of `token` already counts. `root` is their lease.
+pub(super) async fn run(token: TokenRef, root: Lease, locks: Acquisition) {
+    let Some(result) = locks.result() else { return };
+    let mut task = SaveTask {
+        token: &token,
+        acquisition: &locks,
+        result,
+        expires: Time::after(result.keep.max(locks.request.settings.ttl)),
+        refused_at: None,
+    };
+    let fate = boxed(task.retry()).await;
+
+    let _ = events::contained(|| match fate {
+        Fate::Saved | Fate::Discarded => {}
+        Fate::Unsaved => {
+            let why = "the store didn't accept the result in time";
+            locks.reporter().result_lost(why);
+        }
+        Fate::Superseded => {
+            // Mark the lease as lost before the save ends, so that the lock isn't handed over.
+            root.lose(LostReason::Gone, 0);
+            let why = "the lock was lost and another call has since acquired it";
+            locks.reporter().result_lost(why);
+        }
+    });
+
+    // The result has its fate before the renewals stop. `LockGuard::save_and_release` checks for
+    // renewals first and the fate second, so at least one of its checks succeeds.
+    let is_ours = |it: &Acquisition| it.result().is_some_and(|it| Arc::ptr_eq(it, result));
+    token.update(|entry| {
+        entry.saving.retain(|it| !is_ours(it));
+        entry.state.step(Event::SaveEnded, Time::now());
+    });
+}
 
 /// The attempts to save one result.
-pub(super) struct SaveTask<'a> {
-    shared: &'a Shared,
+struct SaveTask<'a> {
+    token: &'a TokenRef,
     acquisition: &'a Acquisition,
     result: &'a CallResult,
     /// When to give up. By this time, both the result and the locks would have expired.
@@ -35,30 +73,6 @@ pub(super) struct SaveTask<'a> {
 }
 
 impl SaveTask<'_> {
-    /// Saves the result of `acquisition`, if it has one, and returns its fate.
-    pub(super) async fn run(shared: &Shared, acquisition: &Acquisition) -> Fate {
-        let Some(result) = acquisition.result() else {
-            return Fate::Saved;
-        };
-
-        let mut task = SaveTask {
-            shared,
-            acquisition,
-            result,
-            expires: Time::after(result.keep.max(acquisition.request.settings.ttl)),
-            refused_at: None,
-        };
-        let fate = task.retry().await;
-
-        let why = match fate {
-            Fate::Saved | Fate::Discarded => return fate,
-            Fate::Superseded => "the lock was lost and another call has since acquired it",
-            Fate::Unsaved => "the store didn't accept the result in time",
-        };
-        let _ = events::contained(|| acquisition.reporter().result_lost(why));
-        fate
-    }
-
     /// Makes attempts until one is conclusive, time runs out, or the watchdog has too many saves
     /// and releases to retry.
     async fn retry(&mut self) -> Fate {
@@ -66,16 +80,17 @@ impl SaveTask<'_> {
         let mut failures = 0_u32;
 
         loop {
-            let fate = unsaved_on_panic(self.attempt()).await;
+            // Treat a panic in the store or the application's logger as a failed attempt.
+            let attempt = AssertUnwindSafe(self.attempt()).catch_unwind();
+            let fate = attempt.await.unwrap_or(Fate::Unsaved);
             if fate != Fate::Unsaved {
                 self.result.settle(fate);
                 return fate;
             }
 
             failures = failures.saturating_add(1);
-            let pause = Streak::Unanswered(failures).pause(ttl);
-            let is_overloaded = self.shared.lock().releasing > MAX_CLEANUPS;
-            if pause > self.expires.remaining() || is_overloaded {
+            let pause = pause_after_failures(failures, ttl);
+            if pause > self.expires.remaining() || self.token.tokens.is_overloaded() {
                 return Fate::Unsaved;
             }
             sleep(pause).await;
@@ -84,7 +99,7 @@ impl SaveTask<'_> {
 
     /// Waits for a permit, and tries once to save the result.
     async fn attempt(&mut self) -> Fate {
-        let (store, admission) = (&*self.shared.store, &self.shared.admission);
+        let (store, admission) = (&*self.token.tokens.store, &self.token.tokens.admission);
         let acquisition = self.acquisition;
 
         let lane = Lane::of_result(&self.result.text);
@@ -118,15 +133,15 @@ impl SaveTask<'_> {
 
     /// Sends the result once.
     async fn send(&self) -> Result<Fate, StoreError> {
-        let Shared {
+        let Tokens {
             store, admission, ..
-        } = self.shared;
+        } = &*self.token.tokens;
         if save(&**store, self.acquisition, None, admission.timeout).await? {
             return Ok(Fate::Saved);
         }
 
         // The retries can last as long as the other holder, and local calls gain nothing by waiting.
-        self.shared.pending.lost(&self.acquisition.request);
+        self.token.step(Event::Superseded);
 
         // Another call holds the lock, but the mark may show that the work hasn't started again.
         // That call might just report that the key is in doubt and release the lock, after which
@@ -148,15 +163,6 @@ impl SaveTask<'_> {
     fn gives_up_after_refusal(&mut self) -> bool {
         let refused_for = self.refused_at.get_or_insert_with(Time::now).age();
         refused_for >= self.acquisition.request.settings.ttl
-            || self.shared.lock().schedule.is_shutting_down
+            || self.token.tokens.is_shutting_down.load(Ordering::SeqCst)
     }
-}
-
-/// Treats a panic in the store or the application's logger as a failed attempt.
-async fn unsaved_on_panic(attempt: impl Future<Output = Fate>) -> Fate {
-    let mut attempt = pin!(attempt);
-    poll_fn(|cx| {
-        events::contained(|| attempt.as_mut().poll(cx)).unwrap_or(Poll::Ready(Fate::Unsaved))
-    })
-    .await
 }

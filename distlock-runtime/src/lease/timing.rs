@@ -75,9 +75,7 @@ impl RenewalState {
     /// together.
     pub(crate) fn start(sent: Time, settings: &Settings, jitter: f64) -> RenewalState {
         let half = period(settings.ttl) / 2;
-        let first = sent
-            .saturating_add(half)
-            .saturating_add(half.mul_f64(jitter));
+        let first = sent.saturating_add(half + fraction(half, jitter));
 
         RenewalState {
             ttl: settings.ttl,
@@ -145,6 +143,11 @@ impl RenewalState {
             is_sent: self.is_sent || other.is_sent,
             ..self
         }
+    }
+
+    /// Returns whether enough of the lease is left at `now` to start another function with it.
+    pub(super) fn is_fresh(&self, now: Time) -> bool {
+        self.end().saturating_since(now) >= self.ttl / 2
     }
 
     /// Returns the time at which the lease has to be given up.
@@ -245,7 +248,17 @@ fn hold_limit(acquired: Time, settings: &Settings) -> Time {
 /// retries.
 fn pause(ttl: Duration, jitter: f64) -> Duration {
     let base = (ttl / 30).clamp(Duration::from_millis(5), Duration::from_millis(250));
-    base + base.mul_f64(jitter)
+    base + fraction(base, jitter)
+}
+
+/// Returns `time * share`. `Duration::mul_f64` rounds exactly, which is too slow for every call.
+#[allow(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the cast saturates"
+)]
+fn fraction(time: Duration, share: f64) -> Duration {
+    Duration::from_nanos((time.as_secs_f64() * share * 1e9) as u64)
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@
 //!   not mutual exclusion.
 //! - Only a caller that holds all the permits fills the slot, and it does so before returning them.
 //!   This ensures that its successor always finds the hand-over.
-//! - Whatever is in the slot is [`Parked`] with the watchdog, which releases it after one second.
+//! - Whatever is in the slot has only been offered, and the watchdog releases it after one second.
 //!   This stops a successor that is never polled from keeping the lock.
 //! - [`HandOvers`] limits both the length and the duration of a chain of hand-overs. This prevents
 //!   other processes from starving, and keeps the fencing tokens below the next one that the store
@@ -55,7 +55,7 @@ use crate::FencingToken;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::base::turns::Turns;
-use crate::lease::{Lease, Parked, RenewalState, WeakLease};
+use crate::lease::{Lease, TokenGuard, WeakLease};
 use crate::store::{LockMode, Refusal, StoreError};
 use crate::types::key::Key;
 
@@ -117,22 +117,9 @@ pub(crate) struct LocalQueue {
 
 /// What the caller at the front passes to its successor: a lock, or a place in the store's queue.
 pub(crate) enum HandOver {
-    Lock(PassedLock),
-    /// A place in the store's queue. The watchdog releases the place unless a caller takes it over
-    /// in time.
-    StoreWait(StoreWait, Parked),
-}
-
-/// A held lock that is being passed from one caller in this process to the next.
-pub(crate) struct PassedLock {
-    pub(crate) parked: Parked,
-    /// The lease's deadline and renewal time, which the next caller inherits.
-    pub(crate) progress: RenewalState,
-    pub(crate) mode: LockMode,
-    pub(crate) ttl: Duration,
-    /// The fencing token for the next caller, or `None` if the store didn't issue a fencing token.
-    pub(crate) fencing_token: Option<FencingToken>,
-    pub(crate) hand_overs: HandOvers,
+    /// A held lock, with the ended lease of its previous call.
+    Lock(TokenGuard, Lease, HandOvers),
+    StoreWait(StoreWait),
 }
 
 /// Limits how many more times, and until when, a lock can be handed over.
@@ -494,11 +481,8 @@ impl Front {
     /// If nobody is waiting, the place is released instead. It is also released if this caller
     /// doesn't hold all the permits, because the next waiter might not reach the front immediately.
     pub(crate) fn leave_place(self, place: StoreWait) {
-        if self.is_alone()
-            && self.queue.waiting() > 0
-            && let Some(parked) = place.park()
-        {
-            self.leave(HandOver::StoreWait(place, parked));
+        if self.is_alone() && self.queue.waiting() > 0 && place.offer() {
+            self.leave(HandOver::StoreWait(place));
         }
     }
 
@@ -514,7 +498,7 @@ impl Front {
         // This caller emptied the slot when it reached the front, and has been alone there since.
         debug_assert!(earlier.is_none(), "no hand-over replaces another one");
 
-        // Drop this outside the mutex, because its destructor locks the watchdog's schedule.
+        // Drop this outside the mutex, because its destructor locks the table of tokens.
         drop(earlier);
     }
 

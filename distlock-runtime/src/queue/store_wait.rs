@@ -5,18 +5,19 @@
 //! lose its position relative to other processes.
 
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use super::LocalQueue;
-use crate::admission::{Admission, Outage};
+use crate::admission::Outage;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::events::Finality;
-use crate::lease::{Parked, Watchdog};
+use crate::lease::{PATIENCE, TokenGuard, Tokens};
 use crate::request::{Acquisition, Request};
-use crate::store::{Acquired, Boxed, Lock, Store, StoreError, WaitEvent};
+use crate::store::{Acquired, Boxed, Lock, StoreError, WaitEvent};
 use crate::types::options::Settings;
 
 /// The result of waiting in the store's queue. `None` if the store has no queue.
@@ -29,41 +30,46 @@ const NOT_ADMITTED: u64 = 0;
 /// A place in the store's queue, with the future that resolves to the lock.
 ///
 /// Dropping it cancels the future and tells the watchdog to release the place or the lock.
-pub(crate) struct StoreWait {
-    /// The future that waits for the lock, or `None` once there is nothing to release.
-    waiting: Option<Boxed<'static, Waited>>,
+pub(crate) struct StoreWait(DropGuard<Box<Place>, fn(Box<Place>)>);
+
+struct Place {
+    waiting: Boxed<'static, Waited>,
     /// Whether a poll of `waiting` has begun but not returned, which means that it has panicked.
     has_panicked: bool,
-    acquisition: Acquisition,
     /// The [`Time`] at which the last request was sent, in nanoseconds. If the lock is granted, its
     /// lease is measured from this time.
     asked: Arc<AtomicU64>,
-    watchdog: Arc<Watchdog>,
+    token: TokenGuard,
 }
 
 impl StoreWait {
     pub(crate) fn new(
-        store: Arc<dyn Store>,
-        watchdog: Arc<Watchdog>,
-        acquisition: Acquisition,
+        tokens: &Arc<Tokens>,
+        locks: Acquisition,
         queue: &Arc<LocalQueue>,
     ) -> StoreWait {
         let asked = Arc::new(AtomicU64::new(NOT_ADMITTED));
-        let waiting = boxed(wait(
-            store,
-            watchdog.admission().clone(),
-            acquisition.clone(),
+        let waiting = wait(
+            tokens.clone(),
+            locks.clone(),
             Arc::downgrade(queue),
             asked.clone(),
-        ));
-
-        StoreWait {
-            waiting: Some(waiting),
+        );
+        let place = Place {
+            waiting: boxed(waiting),
             has_panicked: false,
-            acquisition,
             asked,
-            watchdog,
-        }
+            token: tokens.ask(locks),
+        };
+
+        StoreWait(DropGuard::new(Box::new(place), |place| {
+            // Drop the future first, so that it can't send another request after the release.
+            drop(place.waiting);
+            match place.asked.load(Ordering::Acquire) {
+                NOT_ADMITTED => place.token.forget(),
+                _ => place.token.release_again(),
+            }
+        }))
     }
 
     /// Waits for the store's final reply.
@@ -73,19 +79,24 @@ impl StoreWait {
     /// Dropping the future doesn't give up the place in the queue. Call this method again to resume
     /// waiting.
     pub(crate) async fn answer(&mut self) -> Waited {
-        let waiting = self.waiting.as_mut()?;
+        let place = &mut **self.0;
         poll_fn(|cx| {
-            self.has_panicked = true;
-            let polled = waiting.as_mut().poll(cx);
-            self.has_panicked = false;
+            place.has_panicked = true;
+            let polled = place.waiting.as_mut().poll(cx);
+            place.has_panicked = false;
             polled
         })
         .await
     }
 
-    /// Returns whether `request` is for the same kind of lock, in which case its call can take over
-    /// this place.
-    pub(crate) fn suits(&self, request: &Request) -> bool {
+    /// Lets the next local caller take the place, unless its future has panicked and can't be polled
+    /// again. If nobody does so in time, the watchdog releases the place.
+    pub(super) fn offer(&self) -> bool {
+        !self.0.has_panicked && self.0.token.offer(Time::after(PATIENCE))
+    }
+
+    /// Takes an offered place, if it is still there and `request` is for the same kind of lock.
+    pub(crate) fn take_for(&self, request: &Request) -> bool {
         let asks_for = |settings: &Settings| {
             (
                 settings.mode,
@@ -95,43 +106,15 @@ impl StoreWait {
                 settings.idempotent.is_some(),
             )
         };
-        asks_for(&self.acquisition.request.settings) == asks_for(&request.settings)
+        let token = &self.0.token;
+        asks_for(&token.locks().request.settings) == asks_for(&request.settings) && token.take()
     }
 
-    /// Finishes the wait after the lock is granted. Transfers the acquisition to `request`, and
-    /// returns it together with the time from which the lease is measured.
-    pub(crate) fn granted(self, request: Arc<Request>) -> (Acquisition, Time) {
-        let asked = self.asked.load(Ordering::Acquire);
-        debug_assert_ne!(asked, NOT_ADMITTED, "only an admitted wait gets a grant");
-
-        let acquisition = self.acquisition.clone().taken_over(request);
-        self.forget();
-        (acquisition, Time::from_nanos(asked))
-    }
-
-    /// Finishes the wait without sending a release. Use this when the store has nothing to release,
-    /// or when the caller has taken responsibility for the release.
-    pub(crate) fn forget(mut self) {
-        self.waiting = None;
-    }
-
-    /// Tells the watchdog to release the place unless another local caller takes it over in time.
-    /// The release also covers any lock that an in-flight request has acquired. Returns `None` if
-    /// the watchdog's schedule is full, or if the future has panicked and can't be polled again.
-    pub(super) fn park(&self) -> Option<Parked> {
-        if self.has_panicked {
-            return None;
-        }
-        self.watchdog.park(&self.acquisition)
-    }
-}
-
-impl Drop for StoreWait {
-    fn drop(&mut self) {
-        // Drop the future first, so that it can't send another request after the release.
-        if self.waiting.take().is_some() && self.asked.load(Ordering::Acquire) != NOT_ADMITTED {
-            self.watchdog.release(self.acquisition.clone());
-        }
+    /// Finishes a wait that has its reply. Returns its token, and the time of its last request.
+    pub(crate) fn into_token(self) -> (TokenGuard, Time) {
+        let place = DropGuard::dismiss(self.0);
+        let asked = place.asked.load(Ordering::Acquire);
+        (place.token, Time::from_nanos(asked))
     }
 }
 
@@ -140,13 +123,12 @@ impl Drop for StoreWait {
 ///
 /// `queue` is weak, because the queue's hand-over slot may own this future.
 async fn wait(
-    store: Arc<dyn Store>,
-    admission: Arc<Admission>,
+    tokens: Arc<Tokens>,
     acquisition: Acquisition,
     queue: Weak<LocalQueue>,
     asked: Arc<AtomicU64>,
 ) -> Waited {
-    let request = &acquisition.request;
+    let (store, admission, request) = (&tokens.store, &tokens.admission, &acquisition.request);
     let locks = acquisition.locks(request.settings.command_timeout);
     let is_asking = AtomicBool::new(false);
 

@@ -8,6 +8,7 @@ mod mark;
 mod result;
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::fmt;
 use std::iter::{once, repeat};
 use std::ops::{Deref, DerefMut};
@@ -23,7 +24,6 @@ pub(crate) use self::identity::{Fingerprint, Parameter, Parameters};
 pub(crate) use self::identity::{Identity, ResultType};
 pub(crate) use self::mark::{Fate, Mark, ResultMark};
 pub(crate) use self::result::CallResult;
-use crate::base::clock::Time;
 use crate::base::clock::unix_millis;
 use crate::events::{CallContext, CallSpans, Reporter};
 use crate::store::token::Token;
@@ -32,7 +32,7 @@ use crate::types::key::{Key, Keys};
 use crate::types::options::Settings;
 
 /// The keys and resolved options of one call. Immutable, except for `context`, the atomics and
-/// the `OnceLock`s.
+/// `suspended`.
 pub(crate) struct Request {
     /// Identifies the lock manager's engine. A call can only reenter locks that were acquired
     /// through the same engine.
@@ -56,11 +56,6 @@ pub(crate) struct Request {
     pub(crate) attempts: AtomicU32,
     /// Whether the request that acquired the locks also found that the result's key has no mark.
     pub(crate) is_unmarked: AtomicBool,
-    /// The time at which `min_hold` ends. This is only set if a shutdown begins during `min_hold`,
-    /// in which case the locks expire at this time instead of being released.
-    pub(crate) left_until: OnceLock<Time>,
-    /// The place of this call among those whose releases are pending (see `lease/pending.rs`).
-    pub(crate) first_release: OnceLock<u64>,
     /// The token of the suspended lock, if the call resumes one.
     pub(crate) suspended: OnceLock<Box<str>>,
 }
@@ -81,8 +76,6 @@ impl Request {
             context: CallContext::nobody(),
             attempts: AtomicU32::new(0),
             is_unmarked: AtomicBool::new(false),
-            left_until: OnceLock::new(),
-            first_release: OnceLock::new(),
             suspended: OnceLock::new(),
         }
     }
@@ -135,8 +128,6 @@ impl Request {
             context: self.context.for_another_lock(),
             attempts: AtomicU32::new(0),
             is_unmarked: AtomicBool::new(false),
-            left_until: OnceLock::new(),
-            first_release: OnceLock::new(),
             suspended: OnceLock::new(),
         }
     }
@@ -218,10 +209,10 @@ impl Site {
 #[derive(Clone)]
 pub(crate) struct Acquisition {
     pub(crate) request: Arc<Request>,
-    /// The token of the first key, and of all keys if `others` is empty.
+    /// The token of the first key, and of all keys if there are no `others`.
     token: Token,
     /// The tokens of the other keys, if the locks were acquired one after the other.
-    others: Vec<Token>,
+    others: Option<Arc<[Token]>>,
     /// The result to save when the locks are released.
     result: Option<Arc<CallResult>>,
 }
@@ -236,7 +227,7 @@ impl Acquisition {
         Acquisition {
             request,
             token,
-            others: Vec::new(),
+            others: None,
             result: None,
         }
     }
@@ -254,7 +245,7 @@ impl Acquisition {
     ///
     /// Does nothing for locks that were acquired one at a time, because they are already held.
     pub(crate) fn note_time(&mut self) {
-        if self.others.is_empty() {
+        if !self.has_parts() {
             self.token.asked_at = unix_millis();
         }
     }
@@ -282,37 +273,35 @@ impl Acquisition {
         request: Arc<Request>,
         parts: impl IntoIterator<Item = &'a Acquisition>,
     ) -> Acquisition {
-        let mut tokens = parts.into_iter().map(|part| part.token);
-        let token = tokens.next().unwrap_or_else(Token::waiting);
+        Acquisition::with_tokens(request, parts.into_iter().map(|part| part.token).collect())
+    }
+
+    fn with_tokens(request: Arc<Request>, mut tokens: VecDeque<Token>) -> Acquisition {
+        let first = tokens.pop_front().unwrap_or_else(Token::waiting);
         Acquisition {
-            request,
-            token,
-            others: tokens.collect(),
-            result: None,
+            others: (!tokens.is_empty()).then(|| tokens.into_iter().collect()),
+            ..Acquisition::with_token(request, first)
         }
     }
 
-    /// Returns the locks whose keys pass `is_wanted`, or `None` if there are none.
-    pub(crate) fn subset(&self, is_wanted: &dyn Fn(&Key) -> bool) -> Option<Acquisition> {
-        let locks = self.request.keys.iter().zip(self.tokens());
-        let (keys, tokens): (Vec<_>, Vec<_>) = locks
-            .filter(|(key, _)| is_wanted(key))
-            .map(|(key, token)| (key.clone(), *token))
-            .unzip();
+    /// Returns the lock of `key` and the remaining locks, or `None` if there are no others.
+    pub(crate) fn split(&self, key: &str) -> Option<(Acquisition, Acquisition)> {
+        let part = |has_key| {
+            let locks = self.request.keys.iter().zip(self.tokens());
+            let (keys, tokens): (Vec<_>, VecDeque<_>) = locks
+                .filter(|(it, _)| (it.as_str() == key) == has_key)
+                .map(|(key, token)| (key.clone(), *token))
+                .unzip();
 
-        let (token, others) = tokens.split_first()?;
-        let mut request = self
-            .request
-            .part(Keys::new(keys).ok()?, &self.request.settings);
+            let keys = Keys::new(keys).ok()?;
+            let request = self.request.part(keys, &self.request.settings);
+            Some(Acquisition::with_tokens(Arc::new(request), tokens))
+        };
 
-        // Releasing these locks continues the release that a caller may already be waiting for.
-        request.first_release = self.request.first_release.clone();
-        Some(Acquisition {
-            request: Arc::new(request),
-            token: *token,
-            others: others.to_vec(),
-            result: None,
-        })
+        if self.request.keys.len() == 1 {
+            return None;
+        }
+        part(true).zip(part(false))
     }
 
     pub(crate) fn token(&self) -> &str {
@@ -326,7 +315,7 @@ impl Acquisition {
 
     /// Returns the index of the first key whose lock uses `token`.
     pub(crate) fn index_of(&self, token: &str) -> Option<usize> {
-        let mut tokens = self.tokens().take(1 + self.others.len());
+        let mut tokens = self.tokens().take(self.request.keys.len());
         tokens.position(|known| known.as_str() == token)
     }
 
@@ -334,13 +323,13 @@ impl Acquisition {
     /// `others`. Otherwise all keys share the first token.
     fn tokens(&self) -> impl Iterator<Item = &Token> {
         once(&self.token)
-            .chain(&self.others)
+            .chain(self.others.as_deref().unwrap_or_default())
             .chain(repeat(&self.token))
     }
 
     /// Returns whether this acquisition was made by [`Self::of_parts`].
     pub(crate) fn has_parts(&self) -> bool {
-        !self.others.is_empty()
+        self.others.is_some()
     }
 
     /// Returns whether any of these locks uses `token`.

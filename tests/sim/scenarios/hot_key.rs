@@ -113,7 +113,7 @@ fn only_the_first_call_of_a_burst_has_to_merge_its_locks() {
     }
 }
 
-/// The request for `x` is in flight from 10 ms to 30 ms, and the key is parked afterwards.
+/// The request for `x` is in flight from 10 ms to 30 ms, and the key is offered to its call afterwards.
 #[test]
 fn a_prefetched_key_refuses_no_call_in_this_process() {
     let kinds: [fn(LockRequest) -> LockRequest; 6] = [
@@ -219,7 +219,7 @@ fn prefetched_keys_are_released_when_the_hot_key_leaves_the_process() {
 
 #[test]
 fn a_dropped_waiter_releases_its_prefetched_key() {
-    // The request is in flight at 15 ms, and the key is parked at 50 ms.
+    // The request is in flight at 15 ms, and the key is offered to its call at 50 ms.
     for dropped_at in [15, 50] {
         scenario(async |locks, store| {
             let dropped = async {

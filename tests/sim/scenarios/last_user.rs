@@ -101,8 +101,8 @@ fn a_nested_call_does_not_run_while_an_earlier_calls_save_is_being_retried() {
 fn a_save_is_not_retried_if_the_watchdog_has_too_much_to_retry() {
     with_slow_store(async |locks, store| {
         store.lose_all(|_, lock| lock.save.is_some());
-        let expect_release = |_| locks.engine.watchdog.expect_release();
-        let _others: Vec<_> = (0..1 << 16).map(expect_release).collect();
+        let expect_work = |_| locks.engine.tokens().expect_work();
+        let _others: Vec<_> = (0..1 << 16).map(expect_work).collect();
 
         let outer = locks.lock("k").run(pay(&locks, 1));
         assert_eq!(timeout(KEEP / 2, outer).await.unwrap().unwrap(), 1);

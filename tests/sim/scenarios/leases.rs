@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::Lease;
+use crate::request::{Acquisition, Request};
 use crate::sim::here;
 use crate::store::{Lock, Store};
 
@@ -217,13 +218,18 @@ fn a_panicking_waker_does_not_kill_the_watchdog() {
 fn renewals_stop_even_if_the_watchdogs_release_queue_is_full() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();
-        let lease = guard.lease();
-        let watchdog = &locks.engine.watchdog;
+        let (lease, tokens) = (guard.lease().clone(), locks.engine.tokens());
+        let other = Arc::new(Request::nothing());
         for _ in 0..1 << 16 {
-            watchdog.release_again(lease.acquisition().clone());
+            drop(tokens.ask(Acquisition::new(other.clone())));
         }
-        watchdog.save_and_release(lease, lease.acquisition().clone(), None);
-        assert!(watchdog.unwatch(lease).is_none());
+
+        drop(guard);
+        sleep(LEASE / 2).await;
+        let is_locked = async || locks.lock("k").acquire().await.is_err();
+        assert!(lease.kept_for().is_zero() && is_locked().await);
+        sleep(LEASE).await;
+        assert!(!is_locked().await);
     });
 }
 

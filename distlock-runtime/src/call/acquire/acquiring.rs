@@ -18,7 +18,7 @@ use crate::admission::{Lane, Outage, Permit};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::ActiveCall;
-use crate::lease::Lease;
+use crate::lease::Leased;
 use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::{Acquisition, Request};
 use crate::store::StoreError;
@@ -115,7 +115,7 @@ impl<'a> Acquiring<'a> {
         &mut self,
         until: Time,
         next_try: Option<Duration>,
-    ) -> Result<Option<Result<Lease, Refused>>, LockError> {
+    ) -> Result<Option<Result<Leased, Refused>>, LockError> {
         let admitted = self.admit(Some(until)).await?;
         let engine = &self.call.engine;
 

@@ -11,7 +11,7 @@ use crate::admission::Lane;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::RETRY_PAUSE;
-use crate::lease::Lease;
+use crate::lease::Leased;
 use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::Acquisition;
 use crate::store::{MAX_RESERVATION, RESERVATION_SLACK, WILL_QUEUE};
@@ -21,7 +21,7 @@ pub(super) const MAX_PAUSE: Duration = Duration::from_millis(300);
 
 /// The outcome of the first attempt of a call with `wait`.
 pub(super) enum FirstAttempt {
-    Granted(Lease),
+    Granted(Leased),
     /// The call has to queue, because of this refusal.
     MustWait(Refused),
 }
@@ -29,7 +29,7 @@ pub(super) enum FirstAttempt {
 impl Acquiring<'_> {
     /// Retries with backoff until the call acquires the locks, runs out of attempts, or receives a
     /// permanent refusal.
-    pub(super) async fn with_retries(&mut self) -> Result<Lease, NoLock> {
+    pub(super) async fn with_retries(&mut self) -> Result<Leased, NoLock> {
         let request = self.request();
         let mut pauses = None;
         let mut asked = self.started;
@@ -87,7 +87,7 @@ impl Acquiring<'_> {
 
     /// Makes the attempt that a call without `wait` would have made, after a wait that didn't show
     /// whether the locks are available.
-    pub(super) async fn try_last(&mut self) -> Result<Lease, NoLock> {
+    pub(super) async fn try_last(&mut self) -> Result<Leased, NoLock> {
         // The call has left its queues, and its token may have been sent in a release.
         self.front = None;
         self.claim.replace(Acquisition::new(self.request().clone()));
@@ -151,7 +151,7 @@ impl Acquiring<'_> {
 
     /// Polls a store that has no queue, with backoff, until the call acquires the lock or the
     /// deadline passes.
-    pub(super) async fn poll_store(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
+    pub(super) async fn poll_store(&mut self, queue: &LocalQueue) -> Result<Leased, NoLock> {
         let request = self.request();
         let mut pauses = request.settings.backoff.pauses();
 

@@ -1,9 +1,8 @@
 //! Sends one acquisition request, and tracks whether it may have acquired a lock in the store.
 //!
-//! A [`Claim`] becomes *unsettled* just before a request is sent. It stays unsettled until a reply
-//! proves that nothing was acquired, or until a lease becomes responsible for the lock. If an
-//! unsettled claim is dropped, the watchdog releases its token. This ensures that the lock is
-//! released even if the call is cancelled or the reply is lost.
+//! A [`Claim`] creates its token's record just before it sends a request. It owns the token until a
+//! reply proves that nothing was acquired, or until the lock is granted. The lock is therefore released
+//! even if the call is cancelled or the reply is lost.
 //!
 //! A retry normally uses the same token, so that the store can recognize a lock that an earlier
 //! attempt acquired. However, a token that was sent in a release is never used again, because a
@@ -22,7 +21,7 @@ use crate::base::erased::boxed;
 use crate::call::at_most_once::{DoubtCheck, FirstWrite};
 use crate::call::engine::Engine;
 use crate::events::Finality;
-use crate::lease::{Lease, deadline};
+use crate::lease::{Leased, TokenGuard, deadline};
 use crate::request::{Acquisition, Request};
 use crate::store::{Acquired, Cause, Grant, MarkChange, Refusal, StoreError, WILL_QUEUE};
 use crate::{LockError, Release};
@@ -37,9 +36,8 @@ pub(in crate::call) type Admitted = Result<Permit, Box<StoreError>>;
 pub(in crate::call) struct Claim {
     pub(in crate::call) engine: Arc<Engine>,
     pub(in crate::call) acquisition: Acquisition,
-    /// Whether a request might have acquired a lock that this claim has to release when it is
-    /// dropped.
-    pub(in crate::call) is_unsettled: bool,
+    /// Set while the claim is *unsettled*, which means that a request might have acquired a lock.
+    pub(in crate::call) token: Option<TokenGuard>,
     /// See [`Lock::expects_refusal`](crate::store::Lock).
     pub(in crate::call) expects_refusal: bool,
     /// The mark that was sent with the first request for this token.
@@ -75,7 +73,7 @@ impl Claim {
         Claim {
             engine,
             acquisition,
-            is_unsettled: false,
+            token: None,
             expects_refusal: false,
             first_write: None,
         }
@@ -94,7 +92,7 @@ impl Claim {
         &mut self,
         admitted: Admitted,
         next_try: Option<Duration>,
-    ) -> impl Future<Output = Result<Lease, Refused>> {
+    ) -> impl Future<Output = Result<Leased, Refused>> {
         self.acquisition.request.count_attempt();
 
         // Use an async block, because an async function would store its arguments twice.
@@ -110,7 +108,11 @@ impl Claim {
 
             // Look for a pending release before sending the request. A later check would miss a
             // release that finishes while the store's refusal is on its way to us.
-            if !self.engine.make_way_for(&self.acquisition.request.keys) {
+            if !self
+                .engine
+                .tokens()
+                .make_way_for(&self.acquisition.request.keys)
+            {
                 let answer = self.send_acquisition(permit, next_try.as_ref());
                 match answer.await {
                     Err(Refused::Held(_)) if self.was_overtaken(next_try) => {}
@@ -125,7 +127,8 @@ impl Claim {
     /// may have reached the store first. If so, the claim takes a new token.
     fn was_overtaken(&mut self, next_try: Option<Duration>) -> bool {
         let request = &self.acquisition.request;
-        let repeats = self.engine.prefetches.cancel(&request.keys) && next_try != WILL_QUEUE;
+        let repeats =
+            self.engine.tokens().cancel_prefetches(&request.keys) && next_try != WILL_QUEUE;
         if repeats {
             self.change_token();
         }
@@ -141,9 +144,15 @@ impl Claim {
     }
 
     /// Makes the attempt of a prefetch, which waits for nothing and reserves nothing.
-    pub(in crate::call) async fn prefetch(&mut self, permit: &Permit) -> Result<Lease, Refused> {
-        self.acquisition.request.count_attempt();
-        self.send_acquisition(permit, None).await
+    pub(in crate::call) async fn prefetch(
+        engine: Arc<Engine>,
+        token: TokenGuard,
+        permit: &Permit,
+    ) -> Result<Leased, Refused> {
+        let mut claim = Claim::new(engine, token.locks());
+        claim.token = Some(token);
+        claim.acquisition.request.count_attempt();
+        claim.send(false, permit, None).await
     }
 
     /// Makes one attempt to acquire locks that an earlier call in this process is still releasing.
@@ -151,7 +160,7 @@ impl Claim {
         &mut self,
         permit: &Permit,
         next_try: Option<Duration>,
-    ) -> Result<Lease, Refused> {
+    ) -> Result<Leased, Refused> {
         let request = self.acquisition.request.clone();
         let key = request.keys.first().as_str();
 
@@ -193,21 +202,33 @@ impl Claim {
         Err(Refused::Failed(error))
     }
 
-    /// Sends one request, and updates `is_unsettled` from its reply.
-    ///
-    /// The duration is borrowed, because every locked function's future would store it twice.
-    async fn send_acquisition(
+    /// Makes the claim unsettled, because a request is about to be sent. Returns whether it already was.
+    pub(in crate::call) fn begin_request(&mut self) -> bool {
+        let was_unsettled = self.token.is_some();
+        if !was_unsettled {
+            self.acquisition.note_time();
+            self.token = Some(self.engine.tokens().ask(self.acquisition.clone()));
+        }
+        was_unsettled
+    }
+
+    /// Sends one request. The duration is borrowed, because every locked function's future would store
+    /// it twice.
+    fn send_acquisition(
         &mut self,
         permit: &Permit,
         next_try: Option<&Duration>,
-    ) -> Result<Lease, Refused> {
-        // Set the flag before sending the request, because this future may be dropped at the
-        // `.await`.
-        let was_unsettled = std::mem::replace(&mut self.is_unsettled, true);
-        if !was_unsettled {
-            self.acquisition.note_time();
-        }
+    ) -> impl Future<Output = Result<Leased, Refused>> {
+        let was_unsettled = self.begin_request();
+        self.send(was_unsettled, permit, next_try)
+    }
 
+    async fn send(
+        &mut self,
+        was_unsettled: bool,
+        permit: &Permit,
+        next_try: Option<&Duration>,
+    ) -> Result<Leased, Refused> {
         let mark = self.first_mark(was_unsettled);
         let query = DoubtCheck::query(&self.engine, &self.acquisition.request);
 
@@ -235,10 +256,7 @@ impl Claim {
 
         let refused = match granted(answer) {
             Ok(grant) => {
-                let lease = accept(&self.engine, self.acquisition.clone(), grant, sent);
-                // If `accept` failed, the lock was acquired in the store but this call can't use
-                // it. Keep `is_unsettled` set in that case, so that the lock is released.
-                self.is_unsettled = lease.is_err();
+                let lease = self.accept(grant, sent);
 
                 // The answer only holds for as long as this grant does.
                 if lease.is_ok() && query.is_some_and(|query| query.is_absent()) {
@@ -257,12 +275,49 @@ impl Claim {
         };
         // A claim that was already unsettled stays unsettled, because an earlier request may still
         // be in flight.
-        self.is_unsettled = was_unsettled || is_unsettled;
+        if !was_unsettled && !is_unsettled {
+            self.forget();
+        }
 
         if self.may_be_rolled_back(&refused) {
             self.replace(Acquisition::new(self.acquisition.request.clone()));
         }
         Err(refused)
+    }
+
+    /// Starts the lease for locks that the store granted to a request sent at `sent`.
+    ///
+    /// Fails if the lease has already expired, or if the fencing token is missing. The claim then stays
+    /// unsettled, so that the locks are released.
+    pub(in crate::call) fn accept(&mut self, grant: Grant, sent: Time) -> Result<Leased, Refused> {
+        // Acquiring a lock normally shows that the store is working again, so reset the failure streak.
+        // A call could still fail to read or write its mark, so it resets the streak later, just before
+        // its function starts.
+        let Request { settings, keys, .. } = &*self.acquisition.request;
+        if !settings.uses_mark() {
+            self.engine.end_failure_streak(keys.first());
+        }
+
+        if Time::now() >= deadline(sent, settings.ttl) {
+            return Err(Refused::Late);
+        }
+
+        if settings.fencing_token && grant.fencing_token.is_none() {
+            return Err(Refused::Failed(StoreError::permanent(
+                "the store doesn't support fencing tokens",
+            )));
+        }
+
+        let token = self.token.take().ok_or(Refused::Late)?;
+        let leased = token.granted(self.acquisition.clone(), grant.fencing_token, sent);
+        leased.ok_or(Refused::Late)
+    }
+
+    /// Records that there is nothing to release.
+    pub(in crate::call) fn forget(&mut self) {
+        if let Some(token) = self.token.take() {
+            token.forget();
+        }
     }
 
     /// Returns whether the store may have sent a release for this token during a failed attempt.
@@ -300,19 +355,12 @@ impl Claim {
     /// Tells the watchdog to release anything that a request may have acquired. The token must not
     /// be used again.
     pub(in crate::call) fn undo(&mut self) {
-        let is_unsettled = std::mem::take(&mut self.is_unsettled);
-
         // Clear any mark that the request may have written. A leftover mark would put the key in
         // doubt, even though the body never started.
-        if let Some(first) = self.first_write.take()
-            && is_unsettled
+        if let (Some(token), Some(first)) = (self.token.take(), self.first_write.take())
             && first.change.is_sent()
         {
-            return first.undo(self.engine.clone(), self.acquisition.clone());
-        }
-
-        if is_unsettled {
-            self.engine.watchdog.release(self.acquisition.clone());
+            first.undo(self.engine.clone(), token);
         }
     }
 
@@ -338,39 +386,6 @@ pub(in crate::call) fn granted(answer: Result<Acquired, StoreError>) -> Result<G
         Ok(Acquired::Done(result)) => Refused::Done(result),
         Err(error) => Refused::Failed(error),
     })
-}
-
-/// Starts the lease for locks that the store granted to a request sent at `sent`.
-///
-/// Fails if the lease has already expired, or if the fencing token is missing. In that case, the
-/// caller must release the locks.
-pub(in crate::call) fn accept(
-    engine: &Engine,
-    acquisition: Acquisition,
-    grant: Grant,
-    sent: Time,
-) -> Result<Lease, Refused> {
-    // Acquiring a lock normally shows that the store is working again, so reset the failure streak.
-    // A call could still fail to read or write its mark, so it resets the streak later, just before
-    // its function starts.
-    let settings = &acquisition.request.settings;
-    if !settings.uses_mark() {
-        engine.end_failure_streak(acquisition.request.keys.first());
-    }
-
-    if Time::now() >= deadline(sent, settings.ttl) {
-        return Err(Refused::Late);
-    }
-
-    if settings.fencing_token && grant.fencing_token.is_none() {
-        return Err(Refused::Failed(StoreError::permanent(
-            "the store doesn't support fencing tokens",
-        )));
-    }
-
-    Ok(engine
-        .watchdog
-        .watch(acquisition, grant.fencing_token, sent))
 }
 
 impl Refused {

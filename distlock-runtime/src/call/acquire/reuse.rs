@@ -27,7 +27,7 @@ use futures_util::future::{BoxFuture, Either, select};
 use tokio::sync::Notify;
 
 use super::acquiring::Acquiring;
-use super::claim::{NoLock, accept};
+use super::claim::NoLock;
 use super::own_transaction::{GRACE, Kept, deadlock};
 use crate::LockError;
 use crate::base::clock::Time;
@@ -119,36 +119,37 @@ async fn reuse(engine: &Arc<Engine>, request: &Arc<Request>, kept: &[Kept]) -> O
     let earlier: Vec<_> = kept.iter().map(|lock| lock.token.as_str()).collect();
 
     // The earlier call may still be releasing the locks in the background.
-    if engine.watchdog.is_releasing(&request.keys) {
+    if engine.tokens().is_releasing(&request.keys) {
         boxed(engine.watchdog.released(request)).await;
     }
 
-    let mut acquisition = Acquisition::new(request.clone());
-    acquisition.note_time();
+    let acquisition = Acquisition::new(request.clone());
     let mut acquiring = Acquiring::new(engine.clone().enter().ok()?, &acquisition, None);
     let permit = acquiring.admit(None).await.ok()?.ok()?;
 
-    acquiring.claim.is_unsettled = true;
+    acquiring.claim.begin_request();
     let sent = Time::now();
-    let locks = acquisition.locks(request.settings.command_timeout);
+    let locks = acquiring
+        .claim
+        .acquisition
+        .locks(request.settings.command_timeout);
     let answer = permit.watch(store.reuse(&locks, &earlier)).await;
     let Some(reused) = answer.ok()? else {
-        acquiring.claim.is_unsettled = false;
+        acquiring.claim.forget();
         return None;
     };
 
-    let lease = accept(engine, acquisition.clone(), reused.grant, sent).ok()?;
-    acquiring.claim.is_unsettled = false;
-    lease.with_holds(|holds| {
+    let leased = acquiring.claim.accept(reused.grant, sent).ok()?;
+    leased.lease.with_holds(|holds| {
         holds.is_reused = true;
         holds.keepers = reused.keepers;
     });
 
     // An exclusive lock has the new token from now on, even if this call never uses `hold`.
     if request.settings.mode == LockMode::Exclusive {
-        engine.kept_locks.record(&lease);
+        engine.kept_locks.record(&leased.lease);
     }
-    LockGuard::new(acquiring.call, lease, None).reported().ok()
+    LockGuard::new(acquiring.call, leased).reported().ok()
 }
 
 /// Returns the check for a function that has finished, if it has reused an exclusive lock and hasn't

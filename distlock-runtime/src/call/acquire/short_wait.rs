@@ -7,7 +7,7 @@ use super::acquiring::Acquiring;
 use super::claim::NoLock;
 use crate::LockError;
 use crate::base::erased::boxed;
-use crate::lease::Lease;
+use crate::lease::Leased;
 use crate::queue::{Front, HandOvers};
 
 impl Acquiring<'_> {
@@ -16,13 +16,13 @@ impl Acquiring<'_> {
         // The call's first attempt and its request to join the queue can each take one timeout.
         let request = self.request();
         self.deadline.saturating_since(self.started) < 2 * request.settings.command_timeout
-            && self.call.engine.make_way_for(&request.keys)
+            && self.call.engine.tokens().make_way_for(&request.keys)
     }
 
     /// Waits for the locks as usual, and makes one more attempt if they are still busy.
     pub(super) async fn wait_behind_release(
         &mut self,
-    ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
+    ) -> Result<(Leased, Option<(Front, HandOvers)>), NoLock> {
         let request = self.request();
         let waited = if request.keys.len() == 1 {
             boxed(self.wait_for_one()).await

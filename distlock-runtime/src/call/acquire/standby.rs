@@ -14,7 +14,7 @@ use super::acquiring::Acquiring;
 use super::claim::{NoLock, Refused};
 use crate::admission::Lane;
 use crate::base::clock::Time;
-use crate::lease::Lease;
+use crate::lease::Leased;
 use crate::queue::LocalQueue;
 use crate::request::Acquisition;
 use crate::types::options::Origin;
@@ -32,7 +32,7 @@ const MAX_NEWCOMER_DELAY: Duration = Duration::from_millis(600);
 
 impl Acquiring<'_> {
     /// Polls until the call acquires the lock or the deadline passes.
-    pub(super) async fn stand_by(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
+    pub(super) async fn stand_by(&mut self, queue: &LocalQueue) -> Result<Leased, NoLock> {
         let request = self.request();
         // Use a new token, because the watchdog may still be releasing the first attempt's token.
         self.claim.replace(Acquisition::new(request.clone()));
@@ -43,7 +43,7 @@ impl Acquiring<'_> {
         loop {
             // An earlier request may have acquired the lock, and a read would mistake it for
             // another caller's lock. To avoid this, release that request's token.
-            if self.claim.is_unsettled {
+            if self.claim.token.is_some() {
                 self.claim.replace(Acquisition::new(request.clone()));
             }
 

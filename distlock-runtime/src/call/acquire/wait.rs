@@ -1,7 +1,7 @@
 //! Waits for one lock, first in the local queue and then, once at its front, in the store's queue.
 //!
 //! ```text
-//! LocalWaiter ──▶ AtFront ─┬─ the lock was handed over (Parked) ──────────────────────────┐
+//! LocalWaiter ──▶ AtFront ─┬─ the lock was handed over ───────────────────────────────────┐
 //!                          ├─ a new local queue: one plain attempt (Claim) ── granted ────┤
 //!                          │                            │ refused                         ▼
 //!                          └─ else, or with the ──▶ StoreWait ─────────────── granted ─▶ LockGuard
@@ -20,21 +20,21 @@
 //! |---|---|---|
 //! | `LocalWaiter` | a place in the local queue | the place is removed |
 //! | `AtFront` | the `Front`, and the `StoreWait` | the next local waiter inherits both |
-//! | `Claim` | a request that may have acquired the lock | the watchdog releases the lock |
-//! | `StoreWait` | a place in the store's queue | the watchdog releases the place |
-//! | `Parked` | a lock or a place being handed over | the watchdog releases it (even without a drop, after one second) |
+//! | `Claim` | the token of a request that may have acquired the lock | the watchdog releases the lock |
+//! | `StoreWait` | the token of a place in the store's queue | the watchdog releases the place |
 //! | `LockGuard` | the lock, and the `Front` if the lock is exclusive | the lock is handed over or released |
 
 use std::sync::Arc;
 
 use super::acquiring::{Acquiring, MIN_WAIT};
 use super::attempts::FirstAttempt;
-use super::claim::{NoLock, Refused, accept, granted};
+use super::claim::{NoLock, Refused, granted};
+use crate::FencingToken;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
-use crate::call::engine::{Engine, RETRY_PAUSE};
-use crate::lease::Lease;
-use crate::queue::{Front, HandOver, HandOvers, LocalQueue, LocalWaiter, PassedLock, StoreWait};
+use crate::call::engine::RETRY_PAUSE;
+use crate::lease::{Lease, Leased, TokenGuard};
+use crate::queue::{Front, HandOver, HandOvers, LocalQueue, LocalWaiter, StoreWait};
 use crate::request::{Acquisition, Request};
 
 impl Acquiring<'_> {
@@ -49,7 +49,7 @@ impl Acquiring<'_> {
     /// process or released.
     pub(super) async fn wait_for_one(
         &mut self,
-    ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
+    ) -> Result<(Leased, Option<(Front, HandOvers)>), NoLock> {
         let request = self.request();
         let engine = &self.call.engine;
 
@@ -97,7 +97,7 @@ impl Acquiring<'_> {
 
         let front = at_front.front.take();
         if front.is_some() {
-            queue.held_by(&lease);
+            queue.held_by(&lease.lease);
         }
 
         Ok((lease, front.zip(Some(hand_overs))))
@@ -118,24 +118,19 @@ impl Acquiring<'_> {
         &mut self,
         queue: &Arc<LocalQueue>,
         at_front: &mut AtFront,
-    ) -> Result<(Lease, HandOvers), NoLock> {
+    ) -> Result<(Leased, HandOvers), NoLock> {
         let request = self.request();
         match at_front.front.as_ref().and_then(Front::take) {
-            Some(HandOver::Lock(passed)) => {
+            Some(HandOver::Lock(token, previous, hand_overs)) => {
                 // A lock that this call can't use is dropped here, and the watchdog releases it.
-                if let Some(taken) = take_over(&self.call.engine, request, passed) {
-                    return Ok(taken);
+                if let Some(lease) = take_over(request, token, &previous) {
+                    return Ok((lease, hand_overs));
                 }
             }
-            Some(HandOver::StoreWait(waiting, parked)) => {
-                // Claim the previous caller's place in the store's queue. This fails if we took so
-                // long that the watchdog has already released the place.
-                let is_ours = parked.take().is_some();
-                if is_ours && waiting.suits(request) {
-                    at_front.waiting = Some(Box::new(waiting));
-                }
+            Some(HandOver::StoreWait(waiting)) if waiting.take_for(request) => {
+                at_front.waiting = Some(waiting);
             }
-            None => {}
+            _ => {}
         }
 
         // The lock has left this process, so the waiters' turns are no longer close.
@@ -168,20 +163,15 @@ impl Acquiring<'_> {
     async fn wait_in_store(
         &mut self,
         queue: &Arc<LocalQueue>,
-        place: &mut Option<Box<StoreWait>>,
-    ) -> Result<(Lease, bool), NoLock> {
+        place: &mut Option<StoreWait>,
+    ) -> Result<(Leased, bool), NoLock> {
         let request = self.request();
         let engine = &self.call.engine;
         let reply_is_due = Time::after(request.settings.command_timeout);
         loop {
             let waiting = place.get_or_insert_with(|| {
                 let acquisition = Acquisition::waiting(request.clone());
-                Box::new(StoreWait::new(
-                    engine.store.clone(),
-                    engine.watchdog.clone(),
-                    acquisition,
-                    queue,
-                ))
+                StoreWait::new(engine.tokens(), acquisition, queue)
             });
 
             let Some(answer) = self
@@ -217,12 +207,12 @@ impl Acquiring<'_> {
                 Some(Err(refused)) => {
                     if let Refused::Done(_) = refused {
                         // There is nothing to clean up in the store.
-                        ended.forget();
+                        ended.into_token().0.forget();
                     }
                     return Err(self.give_up(refused));
                 }
                 None => {
-                    ended.forget();
+                    ended.into_token().0.forget();
                     let polling = if request.settings.is_standby {
                         boxed(self.stand_by(queue))
                     } else {
@@ -235,18 +225,21 @@ impl Acquiring<'_> {
                 }
             };
 
-            let (acquisition, asked) = ended.granted(request.clone());
-            let refused = match accept(engine, acquisition.clone(), grant, asked) {
+            let (token, asked) = ended.into_token();
+            self.claim
+                .replace(token.locks().taken_over(request.clone()));
+            self.claim.token = Some(token);
+            let refused = match self.claim.accept(grant, asked) {
                 Ok(lease) => return Ok((lease, grant.contended)),
                 Err(refused) => refused,
             };
 
             // Release the lock, because the store granted it but this call can't use it.
-            engine.watchdog.release(acquisition.clone());
+            self.claim.undo();
             if refused.is_permanent() {
                 return Err(self.give_up(refused));
             }
-            refused.report(&acquisition);
+            refused.report(&self.claim.acquisition);
         }
     }
 }
@@ -256,42 +249,30 @@ impl Acquiring<'_> {
 /// Dropping this value hands the place over to the next local waiter.
 struct AtFront {
     front: Option<Front>,
-    waiting: Option<Box<StoreWait>>,
+    waiting: Option<StoreWait>,
 }
 
 impl Drop for AtFront {
     fn drop(&mut self) {
         if let (Some(front), Some(waiting)) = (self.front.take(), self.waiting.take()) {
-            front.leave_place(*waiting);
+            front.leave_place(waiting);
         }
     }
 }
 
 /// Takes over the lock from the previous caller. Returns `None` if the lock's options don't suit
 /// this call, or if too little of the lease remains.
-fn take_over(
-    engine: &Engine,
-    request: &Arc<Request>,
-    passed: PassedLock,
-) -> Option<(Lease, HandOvers)> {
-    let PassedLock {
-        parked,
-        progress,
-        mode,
-        ttl,
-        fencing_token,
-        hand_overs,
-    } = passed;
-
-    let settings = &request.settings;
-    let remaining = progress.end().remaining();
-    let is_alike = mode == settings.mode
-        && ttl == settings.ttl
+fn take_over(request: &Arc<Request>, token: TokenGuard, previous: &Lease) -> Option<Leased> {
+    let (settings, theirs) = (&request.settings, previous.settings());
+    let fencing_token = previous.any_fencing_token().and_then(FencingToken::next);
+    let is_alike = theirs.mode == settings.mode
+        && theirs.ttl == settings.ttl
         && (fencing_token.is_some() || !settings.fencing_token);
+
     // An idempotent call can't take over a lock, because it has to check the store for a saved
     // result. A call with renewals turned off can't either, because the inherited lease would give
     // it less than its full `ttl` to run.
-    if !is_alike || settings.idempotent.is_some() || !settings.watchdog || remaining < ttl / 2 {
+    if !is_alike || settings.idempotent.is_some() || !settings.watchdog {
         return None;
     }
 
@@ -301,11 +282,6 @@ fn take_over(
         return None;
     }
 
-    let acquisition = parked.take()?.taken_over(request.clone());
-    Some((
-        engine
-            .watchdog
-            .take_over(acquisition, fencing_token, progress),
-        hand_overs,
-    ))
+    let locks = token.locks().taken_over(request.clone());
+    token.take_over(locks, fencing_token, None)
 }

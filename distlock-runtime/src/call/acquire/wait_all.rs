@@ -34,14 +34,14 @@ use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::RETRY_PAUSE;
 use crate::call::release::guard::LockGuard;
-use crate::lease::Lease;
+use crate::lease::{Leased, TokenGuard};
 use crate::queue::{Front, HandOvers};
 use crate::request::Acquisition;
 use crate::types::key::Key;
 
 /// The outcome of a request for all the locks, by a call that already holds some of them.
 enum Together {
-    Granted(Lease),
+    Granted(Leased),
     /// The lock at this index is busy, and the call still holds its earlier locks.
     Busy(usize),
     /// The call can't rely on its earlier locks, for example after a failover.
@@ -54,7 +54,7 @@ impl Acquiring<'_> {
     /// If the call has a hot key, this also returns the front of that key's local queue.
     pub(super) async fn wait_for_several(
         &mut self,
-    ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
+    ) -> Result<(Leased, Option<(Front, HandOvers)>), NoLock> {
         let engine = self.call.engine.clone();
         let request = self.request();
         let waiting = boxed(self.wait_for_each());
@@ -74,7 +74,7 @@ impl Acquiring<'_> {
     }
 
     /// Acquires the locks, following the steps in the module documentation.
-    async fn wait_for_each(&mut self) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
+    async fn wait_for_each(&mut self) -> Result<(Leased, Option<(Front, HandOvers)>), NoLock> {
         if let Some(hot) = self.hot_key() {
             return boxed(self.wait_with_hot_key(hot)).await;
         }
@@ -102,7 +102,7 @@ impl Acquiring<'_> {
     async fn wait_with_hot_key(
         &mut self,
         hot: HotKey<'_>,
-    ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
+    ) -> Result<(Leased, Option<(Front, HandOvers)>), NoLock> {
         let key = hot.key;
         let (held, busy) = match boxed(self.wait_for_turn(hot)).await? {
             Turn::Granted(lease, front) => return Ok((lease, front)),
@@ -118,7 +118,7 @@ impl Acquiring<'_> {
     }
 
     /// Runs step 1. The inner error is the index of the lock that the store refused.
-    async fn try_all(&mut self) -> Result<Result<Lease, usize>, NoLock> {
+    async fn try_all(&mut self) -> Result<Result<Leased, usize>, NoLock> {
         let attempt = boxed(self.try_first()).await?;
 
         // Stop counting this call against `max_waiters`, because the wait for each key is counted
@@ -139,7 +139,7 @@ impl Acquiring<'_> {
         mut held: Vec<LockGuard>,
         busy: usize,
         hot_key: Option<&Key>,
-    ) -> Result<Lease, NoLock> {
+    ) -> Result<Leased, NoLock> {
         self.call.lane = Lane::Waiter;
 
         let mut pauses = self.request().settings.backoff.pauses();
@@ -167,7 +167,7 @@ impl Acquiring<'_> {
         mut parts: Vec<LockGuard>,
         mut busy: usize,
         hot_key: Option<&Key>,
-    ) -> Result<Option<Lease>, NoLock> {
+    ) -> Result<Option<Leased>, NoLock> {
         let keys = &self.request().keys;
         for key in keys.iter().skip(parts.len()) {
             // Leave the front of the key's local queue, because this lock is never handed over.
@@ -183,7 +183,11 @@ impl Acquiring<'_> {
             self.claim.undo();
             match together? {
                 Together::Granted(lease) => {
-                    parts.into_iter().for_each(LockGuard::merge);
+                    // The new record is responsible for all the tokens, even if a part's lease has expired.
+                    let tokens = parts
+                        .iter_mut()
+                        .filter_map(|part| part.holdings.token.take());
+                    tokens.for_each(TokenGuard::forget);
                     return Ok(Some(lease));
                 }
                 Together::Busy(index) => busy = index,
@@ -208,7 +212,7 @@ impl Acquiring<'_> {
         let mut part = Acquiring::new(engine.clone().enter()?, &acquisition, Some(left));
         part.skips_local_queue = skips_local_queue;
         let (lease, front) = boxed(part.wait_for_one()).await?;
-        let part = LockGuard::new(part.call, lease, None);
+        let part = LockGuard::new(part.call, lease);
 
         // Stop renewing at the call's deadline. If the call is no longer being polled, its locks
         // then expire one `ttl` later.
@@ -255,7 +259,7 @@ impl Acquiring<'_> {
                 let token = part.lease().acquisition().token();
                 self.claim.acquisition.has_token(token)
             };
-            let keeps_parts = !self.claim.is_unsettled && parts.iter().all(is_claimed);
+            let keeps_parts = self.claim.token.is_none() && parts.iter().all(is_claimed);
             if let Refused::Held(refusal) = &refused
                 && keeps_parts
                 && refusal.index >= parts.len()

@@ -8,7 +8,7 @@
 //!    likely to be handed over to (`queue/prefetch.rs`). Those calls then don't keep the hot key idle.
 //! 3. At its turn, a call takes its prefetched locks, or else makes one attempt to acquire them.
 //! 4. It combines all its locks into one lease, without a request. When the call ends, it hands the
-//!    hot key over and releases the others (`release/guard/hand_over.rs`).
+//!    hot key over and releases the others (`release/guard/holdings.rs`).
 //!
 //! If step 3 fails, the call continues in `wait_all.rs`. It keeps the hot key if that sorts first and
 //! the others are merely busy. Otherwise, it later waits for the hot key in the store's queue, so that
@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 
 use super::acquiring::Acquiring;
 use super::claim::{Claim, NoLock, Refused};
@@ -31,8 +32,8 @@ use crate::base::erased::boxed;
 use crate::base::task;
 use crate::call::engine::ActiveCall;
 use crate::call::release::guard::LockGuard;
-use crate::lease::{Lease, RenewalState};
-use crate::queue::{Front, HandOvers, InFlight, LocalQueue, Prefetched, Upcoming};
+use crate::lease::{Leased, TokenGuard};
+use crate::queue::{Front, HandOvers, LocalQueue, Prefetch, Upcoming};
 use crate::request::{Acquisition, Request};
 use crate::types::key::{Key, Keys};
 
@@ -45,7 +46,7 @@ pub(super) struct HotKey<'a> {
 
 /// The outcome of a call's turn in the hot key's queue.
 pub(super) enum Turn {
-    Granted(Lease, Option<(Front, HandOvers)>),
+    Granted(Leased, Option<(Front, HandOvers)>),
     /// Another lock is busy, so the call has to wait for its locks one at a time.
     MustWait {
         /// The hot key's lock, if it sorts first. The call may then keep it while it waits.
@@ -59,7 +60,7 @@ pub(super) enum Turn {
 
 /// The outcome of step 3.
 enum Others {
-    Granted(Unwatched),
+    Granted(TokenGuard),
     /// The lock at this index of the call's keys is busy.
     Busy(usize),
     Failed,
@@ -68,9 +69,6 @@ enum Others {
 /// How long a call keeps the hot key while it waits for the store to grant its other keys. They may be
 /// on a shard that has stopped responding.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(1);
-
-/// Locks that aren't being renewed, because they are about to become part of another lease.
-type Unwatched = (Acquisition, RenewalState);
 
 impl<'a> Acquiring<'a> {
     /// Returns whether the call may combine locks that the store has granted separately.
@@ -126,20 +124,23 @@ impl<'a> Acquiring<'a> {
         let others = Arc::new(request.while_waiting(hot.others));
         let registration = hot.upcoming.add(others.clone());
 
-        let (held, front) = self.wait_for_part(hot.key, false).await?;
+        let (mut held, front) = self.wait_for_part(hot.key, false).await?;
         let prefetched = registration.leave();
-        let held = held.at_front(front);
-        if let Some((front, hand_overs)) = held.front() {
+        held.holdings.front = front;
+        if let Some((front, hand_overs)) = &held.holdings.front {
             self.prefetch_next(&front.queue.upcoming(), *hand_overs);
         }
 
         // If the hot key's lock is dropped, it is handed over to the next call.
         let acquired = boxed(self.acquire_others(others, prefetched)).await?;
         Ok(match acquired {
-            Others::Granted(others) => self.combine(held, others),
+            Others::Granted(others) => self.combine(held, others).unwrap_or(Turn::StartOver),
             Others::Busy(busy) => {
                 let is_first = hot.key == request.keys.first();
-                let first = is_first.then(|| Box::new(held.at_front(None)));
+                let first = is_first.then(|| {
+                    held.holdings.front = None;
+                    Box::new(held)
+                });
                 Turn::MustWait { first, busy }
             }
             Others::Failed => Turn::StartOver,
@@ -157,15 +158,22 @@ impl<'a> Acquiring<'a> {
         let (engine, own) = (&self.call.engine, &self.request().keys);
         let is_in_use = |key: &Key| own.iter().any(|own| own == key) || engine.queues.has(key);
         let begin = |others: &Request| {
-            if others.keys.iter().any(is_in_use) || engine.watchdog.is_releasing(&others.keys) {
+            if others.keys.iter().any(is_in_use) {
                 return None;
             }
             let request = Arc::new(others.while_waiting(others.keys.clone()));
-            engine.prefetches.begin(request, &engine.watchdog)
+            let mut locks = Acquisition::new(request);
+            locks.note_time();
+            engine.tokens().prefetch(locks)
         };
 
-        for in_flight in upcoming.begin_next(count, &begin) {
-            task::spawn(prefetch(engine.clone().enter_again(), in_flight, until));
+        for (token, to_call) in upcoming.begin_next(count, &begin) {
+            task::spawn(prefetch(
+                engine.clone().enter_again(),
+                token,
+                to_call,
+                until,
+            ));
         }
     }
 
@@ -173,7 +181,7 @@ impl<'a> Acquiring<'a> {
     async fn acquire_others(
         &self,
         others: Arc<Request>,
-        prefetched: Option<Prefetched>,
+        prefetched: Option<Prefetch>,
     ) -> Result<Others, NoLock> {
         let engine = &self.call.engine;
         let until = self
@@ -181,13 +189,10 @@ impl<'a> Acquiring<'a> {
             .min(Time::after(MAX_IDLE_TIME));
 
         if let Some(prefetched) = prefetched
-            && let Some(Some((locks, progress))) =
-                engine.until_or_closed(until, prefetched.take()).await?
+            && let Some(Ok(token)) = engine.until_or_closed(until, prefetched).await?
+            && token.take()
         {
-            if self.is_fresh(progress) {
-                return Ok(Others::Granted((locks, progress)));
-            }
-            engine.watchdog.release(locks);
+            return Ok(Others::Granted(token));
         }
 
         let permit = engine.admission().try_admit(&others.keys, Lane::Waiter);
@@ -198,10 +203,7 @@ impl<'a> Acquiring<'a> {
         let attempt = claim.acquire(Ok(permit), None);
 
         Ok(match engine.until_or_closed(until, boxed(attempt)).await? {
-            Some(Ok(lease)) => match engine.watchdog.detach(&lease) {
-                Some(progress) => Others::Granted((lease.acquisition().clone(), progress)),
-                None => Others::Failed,
-            },
+            Some(Ok(leased)) => leased.into_token().map_or(Others::Failed, Others::Granted),
             Some(Err(Refused::Held(refusal))) => {
                 Others::Busy(self.request().keys.index_of(others.keys.at(refusal.index)))
             }
@@ -210,60 +212,44 @@ impl<'a> Acquiring<'a> {
         })
     }
 
-    /// Returns whether enough of a lease is left to start the function with it.
-    fn is_fresh(&self, progress: RenewalState) -> bool {
-        progress.end().remaining() >= self.request().settings.ttl / 2
-    }
-
-    /// Puts the hot key and the other locks under one lease, which ends when the first of them would.
-    fn combine(&self, hot: LockGuard, (others, other_progress): Unwatched) -> Turn {
-        let (request, watchdog) = (self.request(), &self.call.engine.watchdog);
-        let lease = hot.lease().clone();
-        let (progress, front) = hot.detach();
-
-        let progress = progress.map(|it| it.earliest(other_progress));
-        let Some(progress) = progress.filter(|it| self.is_fresh(*it)) else {
-            if progress.is_some() {
-                watchdog.release(lease.acquisition().clone());
-            }
-            watchdog.release(others);
-            return Turn::StartOver;
-        };
-
+    /// Puts the hot key and the other locks under one lease. If that fails, they are all released.
+    fn combine(&self, mut hot: LockGuard, others: TokenGuard) -> Option<Turn> {
+        let (request, other_locks) = (self.request(), others.locks());
         let part_of = |key| {
-            if lease.has_key(key) {
-                lease.acquisition()
+            if hot.lease().has_key(key) {
+                hot.lease().acquisition()
             } else {
-                &others
+                &other_locks
             }
         };
         let all = Acquisition::of_parts(request.clone(), request.keys.iter().map(part_of));
-        let lease = watchdog.take_over(all, None, progress);
 
+        let front = hot.holdings.front.take();
+        let leased = hot.into_token()?.take_over(all, None, Some(others))?;
         if let Some((front, _)) = &front {
-            front.queue.held_by(&lease);
+            front.queue.held_by(&leased.lease);
         }
-        Turn::Granted(lease, front)
+        Some(Turn::Granted(leased, front))
     }
 }
 
-/// Makes one attempt to acquire a waiting call's other locks, and parks them `until` that time.
-async fn prefetch(call: ActiveCall, in_flight: InFlight, until: Time) {
-    let (engine, request) = (&call.engine, in_flight.request().clone());
+/// Makes one attempt to acquire a waiting call's other locks, and offers them `until` that time.
+async fn prefetch(
+    call: ActiveCall,
+    token: TokenGuard,
+    to_call: oneshot::Sender<TokenGuard>,
+    until: Time,
+) {
+    let (engine, request) = (&call.engine, token.locks().request);
     let Some(permit) = engine.admission().try_admit(&request.keys, Lane::Waiter) else {
-        return;
+        return token.forget();
     };
 
-    let mut claim = Claim::new(engine.clone(), Acquisition::new(request));
-    let Ok(lease) = claim.prefetch(&permit).await else {
-        return;
-    };
-    let Some(progress) = engine.watchdog.detach(&lease) else {
-        return;
-    };
-
-    match engine.watchdog.park_until(lease.acquisition(), until) {
-        Some(parked) => in_flight.finish(parked, progress),
-        None => engine.watchdog.release(lease.acquisition().clone()),
+    if let Ok(leased) = Claim::prefetch(engine.clone(), token, &permit).await
+        && let Some(token) = leased.into_token()
+        && token.offer(until)
+    {
+        // If the call is no longer waiting, this drops the token.
+        let _ = to_call.send(token);
     }
 }

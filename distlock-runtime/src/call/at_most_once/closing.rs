@@ -6,7 +6,7 @@
 //! | ended without a result | records the end time, from which `settle` is measured | before the release |
 //! | has a result | is deleted, or expires with the result | together with the save, or after the save but before the call returns |
 //!
-//! The outcome of a save reaches this file along the path `LockGuard` → `SaveTask` →
+//! The outcome of a save reaches this file along the path `LockGuard` → `save_task::run` →
 //! `CallResult::settle` → `Mark::close_after_save`. The task is only involved if the watchdog
 //! saves the result. If the guard's own release saves it, as is usual, the guard calls `settle`
 //! directly.
@@ -47,7 +47,7 @@ use crate::call::{Purpose, Swap, finishers, saved};
 use crate::request::{Fate, Mark, ResultMark};
 use crate::store::{Boxed, MarkChange, Reply, StoreError, is_cleared_mark, key_is_busy};
 use crate::types::key::Key;
-use crate::{Lease, LostReason, events};
+use crate::{LostReason, events};
 
 /// How long an attempt waits for the commit of the transaction that saves its result.
 const MAX_COMMIT_TIME: Duration = Duration::from_secs(600);
@@ -94,7 +94,7 @@ impl MarkedAttempt {
         let report = self.state().returned_result(None);
         self.log(report);
 
-        let mut expected = Some(self.slot.engine.watchdog.expect_release());
+        let mut expected = Some(self.slot.engine.tokens().expect_work());
         self.spawn(|attempt| async move {
             let until = Time::after(MAX_COMMIT_TIME);
             let keep = attempt.result_retention();
@@ -272,18 +272,18 @@ impl MarkedAttempt {
 
         // The outer calls may have ended too, in which case this write delays their releases.
         let watchdog = &self.slot.engine.watchdog;
-        let begin_release = |root: &Lease| watchdog.begin_release(root.request());
-        let releases: Vec<_> = self.lease.roots().into_iter().map(begin_release).collect();
+        let begin_closing = |root| watchdog.begin_closing(root);
+        let closings: Vec<_> = self.lease.roots().into_iter().map(begin_closing).collect();
 
         let time = self.lease.remaining();
-        self.spawn_last_write(time, (guard, outer, releases));
+        self.spawn_last_write(time, (guard, outer, closings));
     }
 
     /// Spawns a task that makes the last write of the mark. For up to `time`, the task retries
     /// while holding `locks`, and a shutdown waits for it. Any later retries neither hold `locks`
     /// nor delay a shutdown.
     fn spawn_last_write(self: Arc<Self>, time: Duration, locks: impl Send + 'static) {
-        let locks = (locks, self.slot.engine.watchdog.expect_release());
+        let locks = (locks, self.slot.engine.tokens().expect_work());
         self.spawn(|attempt| async move {
             let start = Time::now();
 
@@ -349,9 +349,9 @@ impl Mark for MarkedAttempt {
             (Fate::Saved, _) if is_deleted => self.save_ended(SaveEnd::SavedAndUnmarked),
             (Fate::Saved, _) => self.save_ended(SaveEnd::Saved),
             // Without a result, `settle` has to count from the end of any detached work.
-            (_, Some(work)) => work.defer(Box::new(DropGuard::new(self, |it| {
-                it.save_ended(SaveEnd::Unknown);
-            }))),
+            (_, Some(work)) => {
+                work.defer(DropGuard::new(self, |it| it.save_ended(SaveEnd::Unknown)))
+            }
             (_, None) => self.save_ended(SaveEnd::Unknown),
         }
     }

@@ -12,6 +12,7 @@ use super::slot::MarkSlot;
 use crate::base::clock::Time;
 use crate::base::task;
 use crate::call::engine::Engine;
+use crate::lease::TokenGuard;
 use crate::request::Acquisition;
 use crate::store::MarkChange;
 
@@ -60,23 +61,22 @@ impl FirstWrite {
 
     /// Clears the mark of an acquisition whose function never started, and then releases the lock.
     /// If the lock were released first, the next caller would find the key in doubt.
-    pub(crate) fn undo(self: Box<Self>, engine: Arc<Engine>, acquisition: Acquisition) {
+    pub(crate) fn undo(self: Box<Self>, engine: Arc<Engine>, token: TokenGuard) {
         let Ok(runtime) = engine.watchdog.ensure_running().cloned() else {
             return;
         };
 
-        let expected = engine.watchdog.begin_release(&acquisition.request);
-        let slot = MarkSlot::of(engine, acquisition.request.clone()).in_background();
+        let closing = token.begin_closing();
+        let slot = MarkSlot::of(engine, token.locks().request).in_background();
         task::spawn_on(&runtime, async move {
             let start = Time::now();
             // An acquisition never overwrites a tombstone, so the plain one is enough to block it.
             let stored = || Some(self.change.text.clone());
             let clear = || slot.clear_own(&self.mark, stored(), Tombstone::Plain);
 
-            let lease = acquisition.request.settings.ttl;
+            let lease = slot.request().settings.ttl;
             let cleared = slot.retry_until(start.saturating_add(lease), clear).await;
-            slot.engine.watchdog.release(acquisition);
-            drop(expected);
+            drop((token, closing));
 
             // The lock has already been released, but keep trying, because a leftover mark would
             // put the key in doubt.

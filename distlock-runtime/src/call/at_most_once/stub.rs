@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use crate::LockError;
 use crate::call::engine::Engine;
-use crate::lease::Lease;
+use crate::lease::{Lease, TokenGuard};
 use crate::request::{Acquisition, Request, ResultMark};
 use crate::store::{MarkChange, MarkQuery, StoreError};
 
@@ -70,7 +70,7 @@ impl FirstWrite {
         None
     }
 
-    pub(crate) fn undo(&self, _: Arc<Engine>, _: Acquisition) {
+    pub(crate) fn undo(&self, _: Arc<Engine>, _: TokenGuard) {
         match self.never {}
     }
 }

@@ -19,9 +19,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::{Engine, job_runs};
+use crate::LockError;
 use crate::base::clock::Time;
 use crate::base::sync::{Mutex, when};
-use crate::{LockError, LostReason};
 
 /// How long each remaining step of a shutdown may take after the deadline has passed.
 const GRACE: Duration = Duration::from_secs(1);
@@ -142,7 +142,7 @@ impl Engine {
 
         self.shutdown.set_halfway(Time::after(deadline / 2));
         self.shutdown.reach(Stage::Closing);
-        self.watchdog.begin_shutdown();
+        self.tokens().begin_shutdown();
         self.shutdown.changed.notify_waiters();
 
         let until = Time::after(deadline);
@@ -151,22 +151,22 @@ impl Engine {
         // Set the stage before calling `lose_all`. If a call adds its lease after `lose_all`, it
         // will see the stage in `LockGuard::reported` and release its lock.
         self.shutdown.reach(Stage::Closed);
-        let stopped = self.watchdog.lose_all(LostReason::Shutdown);
+        let stopped = self.tokens().lose_all();
         self.shutdown.changed.notify_waiters();
 
         // A stopped call releases its own locks the next time it is polled. If a call isn't being
         // polled, we have to release its locks here.
         if !self.wait_for(GRACE, self.shutdown.idle()).await {
-            for lease in stopped.iter().filter(|lease| !lease.has_ended()) {
-                self.watchdog.release(lease.acquisition().clone());
+            for token in stopped {
+                token.seize();
             }
         }
 
         // The watchdog may still be saving results, so give it until the deadline to finish, and at
         // least `GRACE`.
-        self.wait_for(until.remaining().max(GRACE), self.watchdog.idle())
+        self.wait_for(until.remaining().max(GRACE), self.tokens().idle())
             .await;
-        self.watchdog.unsaved.report();
+        self.tokens().report_unsaved();
 
         self.wait_for(GRACE, self.store.disconnect()).await;
     }

@@ -1,48 +1,34 @@
-//! Defines [`LockGuard`], which owns acquired locks and releases them.
+//! Defines [`LockGuard`], which owns a call's locks.
 //!
-//! Normally, [`LockGuard::release_as`] ends the lease and releases the locks in the store with one
-//! request. There are four special cases:
-//!
-//! - A local caller is waiting and is eligible for the lock. It acquires the lock without a request
-//!   (see `hand_over`).
-//! - The call has a result, which is saved as part of the release. If it has an at-most-once mark
-//!   but no result, the final write to the mark is sent before anything else (see `result`).
-//! - Only `min_hold` delays the release (see `shorten`).
-//! - The call is nested, its lease is retained, or it has a result but has lost its lock. The
-//!   watchdog saves the result, and the outer call or `Drop` releases the locks.
-//!
-//! `Drop` finishes whatever `release_as` hasn't done, so `release_as` can safely fail or be
-//! cancelled at any point. To avoid blocking, `Drop` passes the work to the last retention, the
-//! next local caller or the watchdog.
-//!
-//! Invariant: the lease ends before the lock is released or handed over. This means that
-//! `Lease::is_held` already returns `false` by the time this guard lets the next holder acquire the
-//! lock.
+//! [`LockGuard::release_as`] takes the steps that the call can wait for, which is usually just one
+//! request. `Drop` passes the remaining steps on (`holdings.rs`), so `release_as` can safely fail or
+//! be cancelled at any point.
 
-mod hand_over;
+mod holdings;
 mod result;
-mod shorten;
 #[cfg(feature = "idempotent")]
 mod suspend;
 
-use std::mem::DropGuard;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, mem};
 
+use futures_util::FutureExt;
+use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
-use self::hand_over::Passed;
-use super::{NotReleased, Unreleased, report};
+use self::holdings::Holdings;
+use super::min_hold;
 use crate::admission::Lane;
+use crate::base::clock::Time;
 use crate::base::erased::boxed;
-use crate::call::at_most_once::{MarkedAttempt, UnreadableResult};
+use crate::base::task;
+use crate::call::at_most_once::UnreadableResult;
 use crate::call::engine::holders::CountedGuard;
 use crate::call::engine::{ActiveCall, Engine};
-use crate::lease::{Lease, Parked, ReleaseOutcome, release};
-use crate::queue::{Front, HandOvers, MAX_SILENCE};
-use crate::request::{Acquisition, CallResult};
-use crate::store::StoreError;
+use crate::lease::{Lease, Leased, NotReleased, PATIENCE, Retained, TokenGuard};
+use crate::queue::MAX_SILENCE;
+use crate::request::CallResult;
 use crate::{LockError, Release};
 
 /// A guard that holds a lock until you release it or drop the guard.
@@ -68,33 +54,16 @@ use crate::{LockError, Release};
 #[must_use = "the lock is released as soon as its guard is dropped, even by `let _ =`; use `let _guard =`"]
 pub struct LockGuard {
     lease: Lease,
+    pub(in crate::call) holdings: Holdings,
     call: ActiveCall,
-    /// Whether the locks have been released, or are no longer this guard's responsibility.
-    is_released: bool,
-    /// Whether the acquisition was reported. If so, the guard must also report when it stops
-    /// holding the lock. This is `false` for the individual locks of a call that waits for several
-    /// keys.
-    is_reported: bool,
     /// The result to save with the release.
     result: Option<Arc<CallResult>>,
     /// A result that a lower attribute has replayed from the saved record beside it. It becomes
     /// `result` only if the key's mark allows that.
     replay: Option<Box<(String, Arc<str>)>>,
-    /// A scheduled cleanup that makes the watchdog save the result if this call doesn't.
-    backup: Option<Parked>,
-    /// The attempt of a call with `at_most_once`. Once the call has a result, the result takes
-    /// ownership of the attempt.
-    pub(in crate::call) attempt: Option<Arc<MarkedAttempt>>,
     /// Set if the call acquired its lock only to run `recover`, because the saved result is
     /// unreadable.
     pub(in crate::call) unreadable: Option<Box<UnreadableResult>>,
-    /// This call's place at the front of the local queue, and the limits on how often and for how
-    /// long the lock can still be handed over to other local callers.
-    front: Option<(Front, HandOvers)>,
-    /// The permits that a nested call holds to exclude its siblings.
-    nested_locks: Vec<OwnedSemaphorePermit>,
-    /// The locks that a nested call acquired in addition to those that the outer calls hold.
-    pub(in crate::call) added: Option<Box<LockGuard>>,
     /// Lets the acquiring task acquire more locks during a shutdown. Locked functions never set
     /// this field, so it is boxed to keep their futures small.
     counted: Option<Box<CountedGuard>>,
@@ -147,23 +116,17 @@ impl LockGuard {
             })
     }
 
-    /// Releases the locks in one of the ways listed in the module documentation. `Drop` finishes
-    /// anything that this method doesn't.
     pub(in crate::call) async fn release_as(&mut self, how: Release) -> Result<(), NotReleased> {
-        if self.attempt.is_some() && !boxed(self.close_mark_before_release()).await {
+        if self.holdings.attempt.is_some() && !boxed(self.close_mark_before_release()).await {
             return self.lease.check().map_err(NotReleased::Lost);
         }
 
         let is_late = self.result.is_some() && !self.lease.is_held();
-        if is_late || self.lease.is_nested() || !self.lease.seal() {
+        if is_late || self.lease.is_nested() || self.lease.seal().is_some() {
             return boxed(self.end_without_release(how)).await;
         }
 
-        match self
-            .result
-            .as_ref()
-            .map(|result| Lane::of_result(&result.text))
-        {
+        match self.result.as_ref().map(|it| Lane::of_result(&it.text)) {
             Some(lane @ Lane::Upload(_)) => boxed(self.upload_and_release(lane)).await,
             Some(_) => self.save_and_release().await,
             None => self.release_in_store(how).await,
@@ -172,38 +135,48 @@ impl LockGuard {
 
     /// Ends the lease of a call that has no result, and then hands over or releases its lock.
     async fn release_in_store(&mut self, how: Release) -> Result<(), NotReleased> {
-        let progress = self.call.engine.watchdog.unwatch(&self.lease);
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
-
         let timeout = self.release_timeout(remaining);
 
-        // Box the release of parked locks, so that the future of an ordinary call stays small.
-        let releasing = {
-            let parked = match self.pass_on(progress, remaining) {
-                Passed::All => return Ok(()),
-                Passed::AllExcept(others) => Some(others),
-                Passed::Nothing if how == Release::Background => {
-                    Unreleased::park(&self.call.engine, self.lease.acquisition().clone())
-                }
-                Passed::Nothing => None,
-            };
-            parked.map(|locks| {
-                self.is_released = true;
-                let call = self.call.engine.clone().enter_again();
-                boxed(locks.release(call, self.lease.clone(), timeout, how))
-            })
+        self.holdings
+            .pass_on(&self.call.engine, &self.lease, remaining);
+        let Some(token) = self.take_token() else {
+            return Ok(());
         };
-        if let Some(releasing) = releasing {
-            return releasing.await;
+
+        if how == Release::Background {
+            return boxed(self.release_in_background(token, timeout)).await;
+        }
+        token
+            .release(&self.lease, None, timeout, Time::FAR_FUTURE)
+            .await
+    }
+
+    /// Sends the release, and lets a new task wait for the reply.
+    async fn release_in_background(
+        &self,
+        token: TokenGuard,
+        timeout: Duration,
+    ) -> Result<(), NotReleased> {
+        let (call, lease) = (self.call.engine.clone().enter_again(), self.lease.clone());
+        let mut releasing = boxed(async move {
+            let _call = call;
+            token
+                .release(&lease, None, timeout, Time::after(PATIENCE))
+                .await
+        });
+
+        // Poll it here first, so that the release is sent before the caller's next request.
+        if let Some(released) = releasing.as_mut().now_or_never() {
+            return released;
         }
 
-        let answer = self.send_release(timeout).await;
-        report(
-            &self.call.engine,
-            &self.lease,
-            self.lease.acquisition(),
-            answer,
-        )
+        // We can't spawn a task without a runtime.
+        if Handle::try_current().is_err() {
+            return releasing.await;
+        }
+        task::spawn(releasing.map(drop));
+        Ok(())
     }
 
     /// Returns the timeout for a release.
@@ -214,29 +187,16 @@ impl LockGuard {
         self.lease
             .settings()
             .command_timeout
-            .min(remaining.mul_f64(0.9))
+            .min(remaining / 10 * 9)
     }
 
-    /// Tells the local waiters that this call is about to give up its lock, so that they don't wait
-    /// for it if it is no longer polled.
-    fn announce_end(&self) {
-        if let Some((front, _)) = &self.front {
+    /// Takes the token in order to give it up. The local waiters are told, so that they don't wait for
+    /// this call if it is no longer polled.
+    fn take_token(&mut self) -> Option<TokenGuard> {
+        if let Some((front, _)) = &self.holdings.front {
             front.queue.expect_within(MAX_SILENCE);
         }
-    }
-
-    async fn send_release(&mut self, timeout: Duration) -> Result<ReleaseOutcome, StoreError> {
-        self.announce_end();
-
-        // After an error, the watchdog retries the release when this guard is dropped.
-        let answer = release(&*self.call.engine.store, &self.acquisition(), timeout).await;
-        self.is_released = answer.is_ok();
-        answer
-    }
-
-    /// Returns the locks, together with the result to save.
-    fn acquisition(&self) -> Acquisition {
-        self.lease.acquisition().saving(self.result.clone())
+        self.holdings.token.take()
     }
 
     /// Finishes a call without releasing the locks of its lease. This is used when an outer call or
@@ -244,48 +204,52 @@ impl LockGuard {
     ///
     /// Only the additional locks that a nested call acquired are released.
     async fn end_without_release(&mut self, how: Release) -> Result<(), NotReleased> {
-        if let Some(min_hold) = self.seal_for_shortening() {
-            self.shorten(min_hold, how).await;
+        if let Some(result) = self.result.take() {
+            self.save_while_held(result).await;
+        } else if let Some((retained, end)) = min_hold::seal_for_shortening(&self.lease) {
+            let timeout = self.release_timeout(self.lease.remaining());
+            self.postpone(&retained);
+
+            let shortened =
+                min_hold::shorten(&self.call.engine, &self.lease, retained, end, timeout);
+            if how != Release::Background {
+                let _ = shortened.await;
+            }
             return Ok(());
         }
-
-        self.save_while_held().await;
         self.lease.check().map_err(NotReleased::Lost)?;
 
-        match &mut self.added {
-            Some(added) if added.lease.seal() => added.release_in_store(how).await,
+        match &mut self.holdings.added {
+            Some(added) if added.lease.seal().is_none() => added.release_in_store(how).await,
             _ => Ok(()),
         }
     }
 
-    pub(in crate::call) fn new(
-        mut call: ActiveCall,
-        lease: Lease,
-        front: Option<(Front, HandOvers)>,
-    ) -> LockGuard {
-        // The call no longer counts against `max_waiters`.
-        call.waiting = None;
-        LockGuard {
-            lease,
-            call,
-            is_released: false,
-            is_reported: false,
-            result: None,
-            replay: None,
-            backup: None,
-            attempt: None,
-            unreadable: None,
-            front,
-            nested_locks: Vec::new(),
-            added: None,
-            counted: None,
+    /// Leaves the call's holdings to the last of its retentions.
+    fn postpone(&mut self, retained: &Arc<Retained>) {
+        let (engine, lease) = (&self.call.engine, &self.lease);
+
+        // Let the caller's span close. Otherwise, `min_hold` would be included in the duration of the
+        // caller's request.
+        if lease.settings().min_hold.is_some() {
+            lease.request().context.leave_caller();
         }
+
+        let is_saving = lease.is_only_saving(retained);
+        let closing = is_saving.then(|| engine.watchdog.begin_closing(lease));
+        retained.defer((self.holdings.later(engine, lease, Holdings::close), closing));
+    }
+
+    pub(in crate::call) fn new(call: ActiveCall, Leased { lease, token }: Leased) -> LockGuard {
+        let mut guard = LockGuard::nested(call, lease, Vec::new(), None);
+        guard.holdings.token = Some(token);
+        guard
     }
 
     /// Reports the acquisition. If a shutdown now rejects the caller, this releases the lock and
     /// fails.
     pub(in crate::call) fn reported(mut self) -> Result<LockGuard, LockError> {
-        self.is_reported = true;
+        self.holdings.is_reported = true;
         // Log only now that the guard exists, so that the lock is released if the application's
         // logger panics.
         self.lease
@@ -311,112 +275,50 @@ impl LockGuard {
     /// Creates the guard for a nested call. Dropping the guard doesn't release the outer calls'
     /// locks.
     pub(in crate::call) fn nested(
-        call: ActiveCall,
+        mut call: ActiveCall,
         lease: Lease,
         nested_locks: Vec<OwnedSemaphorePermit>,
         added: Option<LockGuard>,
     ) -> LockGuard {
-        let mut guard = LockGuard::new(call, lease, None);
-        guard.is_released = true;
-        guard.nested_locks = nested_locks;
-        guard.added = added.map(Box::new);
-        guard
+        // The call no longer counts against `max_waiters`.
+        call.waiting = None;
+        LockGuard {
+            lease,
+            holdings: Holdings {
+                _nested_locks: nested_locks,
+                added: added.map(Box::new),
+                ..Holdings::default()
+            },
+            call,
+            result: None,
+            replay: None,
+            unreadable: None,
+            counted: None,
+        }
     }
 
     pub(in crate::call) fn engine(&self) -> &Arc<Engine> {
         &self.call.engine
     }
 
-    /// Drops the guard without releasing its lock, because another guard now holds that lock
-    /// together with the call's other locks.
-    pub(in crate::call) fn merge(mut self) {
-        self.call.engine.watchdog.unwatch(&self.lease);
-        self.is_released = true;
-    }
-
-    /// Returns what to drop when the lease is no longer retained. If only a save delays the release,
-    /// the next local call waits for it.
-    fn postponed(&mut self, is_saving: bool) -> Box<dyn Send> {
-        let watchdog = &self.call.engine.watchdog;
-        let release = is_saving.then(|| watchdog.begin_release(self.lease.request()));
-        Box::new((self.take(), release))
-    }
-
-    /// Moves this guard's contents into a new guard, so that `drop` can postpone the release.
-    fn take(&mut self) -> LockGuard {
-        let mut rest = LockGuard::new(
-            self.call.engine.clone().enter_again(),
-            self.lease.clone(),
-            None,
-        );
-        // `counted` lets the calling task acquire more locks during a shutdown. That permission
-        // should end now rather than at the postponed release, so move `counted` into `rest`, the
-        // empty guard that replaces `self` and is dropped right away.
-        rest.counted = self.counted.take();
-        mem::replace(self, rest)
+    /// Ends the lease of one of a call's keys, so that its lock can become part of a lease for all of
+    /// them. Returns `None` if the lock was lost.
+    pub(in crate::call) fn into_token(mut self) -> Option<TokenGuard> {
+        self.lease.end().ok()?;
+        self.holdings.token.take()
     }
 }
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        self.save_if_lock_is_in_use();
-
-        // If background work holds a `Retention` on the lease, postpone the release by moving the
-        // locks into a new guard. Dropping the last `Retention` drops the new guard, which runs
-        // this method again.
-        if !self
-            .lease
-            .clone()
-            .seal_or_defer(|is_saving| self.postponed(is_saving))
-        {
-            // Let the caller's span close. Otherwise, `min_hold` would be included in the duration
-            // of the caller's request.
-            if self.lease.settings().min_hold.is_some() {
-                self.lease.request().context.leave_caller();
-            }
-            return;
+        let retained = self.lease.seal();
+        if let Some(result) = self.result.take() {
+            drop(self.call.engine.watchdog.save(&self.lease, result));
         }
 
-        // The final write to an at-most-once call's mark must happen before the next caller can
-        // acquire the lock.
-        if let Some(attempt) = self
-            .attempt
-            .take()
-            .filter(|attempt| attempt.blocks_release())
-        {
-            // If the lock is lost and work is left, release the lock now and end the attempt later.
-            let Some(work) = self.lease.retained_attempt() else {
-                attempt.work_ended();
-                return attempt.close_in_background(self.take());
-            };
-            work.defer(Box::new(DropGuard::new(attempt, |attempt| {
-                attempt.work_ended();
-                attempt.close_in_background(());
-            })));
-        }
-
-        if self.is_released {
-            // `end` fails only if the lease was lost, and the lease has already reported that.
-            let _ = self.lease.end();
-        } else if self.result.is_some() {
-            let _ = self.lease.end();
-            self.call.engine.watchdog.save_and_release(
-                &self.lease,
-                self.acquisition(),
-                self.backup.take(),
-            );
-        } else {
-            let progress = self.call.engine.watchdog.unwatch(&self.lease);
-            // Release even if the lease is lost. The call may still hold its other locks, or the
-            // lock may still exist on a minority of the servers.
-            let passed = self.lease.end().map(|left| self.pass_on(progress, left));
-            if matches!(passed, Err(_) | Ok(Passed::Nothing)) {
-                self.call.engine.watchdog.release(self.acquisition());
-            }
-        }
-
-        if self.is_reported {
-            self.lease.reporter().ended(self.lease.held_for());
+        match retained {
+            Some(retained) => self.postpone(&retained),
+            None => self.holdings.close(&self.call.engine, &self.lease),
         }
     }
 }

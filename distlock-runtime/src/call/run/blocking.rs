@@ -63,7 +63,7 @@ fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body
             // Give the watchdog time to release the lock before resuming the panic, which could
             // terminate the process.
             let _ = engine
-                .block_on(engine.wait_for(engine.defaults.command_timeout, engine.watchdog.idle()));
+                .block_on(engine.wait_for(engine.defaults.command_timeout, engine.tokens().idle()));
         }
         resume_unwind(panic)
     })

@@ -29,10 +29,9 @@ use super::stack::Level;
 use crate::call::acquire::claim::NoLock;
 use crate::call::acquire::{acquire, reuse};
 use crate::call::engine::Engine;
-use crate::call::release::NotReleased;
 use crate::call::release::guard::LockGuard;
 use crate::events::CallSpans;
-use crate::lease::Lease;
+use crate::lease::{Lease, NotReleased};
 use crate::request::Acquisition;
 use crate::{LockError, LostReason, OnLost, events};
 

@@ -174,7 +174,7 @@ impl Level {
         let new = || Held {
             lease: Mutex::default(),
             is_limit: self.is_limit,
-            attempt: guard.attempt.clone(),
+            attempt: guard.holdings.attempt.clone(),
             unreadable: guard.unreadable.take(),
             result: Mutex::default(),
         };

@@ -19,7 +19,7 @@ use crate::LostReason;
 use crate::admission::{Lane, Permit};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
-use crate::call::release::{NotReleased, report};
+use crate::lease::NotReleased;
 use crate::request::{CallResult, Fate, ResultMark};
 
 impl LockGuard {
@@ -38,7 +38,7 @@ impl LockGuard {
     /// Like [`save`](Self::save), for a result that a lower attribute has replayed from `record`.
     /// This call's gate hasn't run, so another attempt may have left its key in doubt.
     pub(in crate::call) fn save_replay(&mut self, result: String, record: Arc<str>) {
-        match self.attempt {
+        match self.holdings.attempt {
             Some(_) => self.replay = Some(Box::new((result, record))),
             None => self.save(Some(result)),
         }
@@ -50,102 +50,66 @@ impl LockGuard {
         if has_result {
             // The mark must not be deleted until the result is saved, which may be after this guard
             // is dropped. The result therefore takes ownership of the attempt.
-            return Some(self.attempt.take()?.returned_result());
+            return Some(self.holdings.attempt.take()?.returned_result());
         }
 
         if self.lease.is_saved_in_transaction() {
-            self.attempt.take()?.returned_in_transaction();
+            self.holdings.attempt.take()?.returned_in_transaction();
         } else {
             // Background work that delays the release might still have side effects, so the attempt
             // doesn't end until the lock is released.
-            self.attempt.as_ref()?.returned_no_result();
+            self.holdings.attempt.as_ref()?.returned_no_result();
         }
         None
     }
 
     /// Saves the result and releases the locks in one request.
     ///
-    /// The caller's runtime may be blocked before it sends the request, or the store may be slow.
-    /// The lease therefore stays in the watchdog's schedule until the result is saved, and the
-    /// watchdog steps in if the reply is overdue.
+    /// The caller's runtime may be blocked before it sends the request, or the store may be slow, so
+    /// the watchdog steps in if the reply is overdue.
     pub(super) async fn save_and_release(&mut self) -> Result<(), NotReleased> {
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
         let lease_end = Time::after(remaining);
         let timeout = self.release_timeout(remaining);
+        let overdue = Time::after(timeout.min(remaining / 2));
 
-        self.backup = self.call.engine.watchdog.park_result(
-            &self.lease,
-            self.acquisition(),
-            timeout.min(remaining / 2),
-        );
+        let (Some(token), Some(result)) = (self.take_token(), self.result.take()) else {
+            return Ok(());
+        };
 
-        let answer = self.send_release(timeout).await;
-        if answer.as_ref().is_ok_and(|outcome| outcome.is_saved)
-            && let Some(result) = &self.result
+        // Check the lease first. The watchdog records the fate before it stops renewing the lock, so a
+        // save that completes between the two checks can't make both fail.
+        let is_safe = || !self.lease.kept_for().is_zero() || result.fate().is_undisputed();
+
+        match token
+            .release(&self.lease, Some(&result), timeout, overdue)
+            .await
         {
-            result.settle(Fate::Saved);
-        }
-
-        if answer.is_ok() {
-            self.call.engine.watchdog.unwatch(&self.lease);
-            let was_taken_over = self
-                .backup
-                .take()
-                .is_some_and(|backup| backup.take().is_none());
-
-            // The watchdog raced with this request and might have released the locks first, so don't
-            // report them as lost.
-            if was_taken_over && self.fate().is_undisputed() {
-                self.publish_result().await;
-                return Ok(());
-            }
-        }
-
-        match report(
-            &self.call.engine,
-            &self.lease,
-            self.lease.acquisition(),
-            answer,
-        ) {
             Err(NotReleased::Lost(reason)) => {
-                match &self.result {
-                    Some(result) if result.fate() == Fate::Saved => result.mark_closed().await,
-                    _ => boxed(self.save_while_held()).await,
+                match result.fate() {
+                    Fate::Saved => result.mark_closed().await,
+                    _ => boxed(self.save_while_held(result)).await,
                 }
                 Err(NotReleased::Lost(reason))
             }
             // The release failed and the lease has expired, for example because this process was
             // paused. Report the lock as lost, because another caller might have repeated the work.
             // If nobody has, the watchdog still saves the result.
-            Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !self.is_result_safe() => {
+            Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !is_safe() => {
                 Err(NotReleased::Lost(LostReason::Expired))
             }
             released => {
                 // Publish the result to local waiters even if the watchdog hasn't saved it yet.
-                self.publish_result().await;
+                result.mark_closed().await;
+                self.publish(&result);
                 released
             }
         }
     }
 
-    /// Returns whether the result has been saved, or the lock still prevents other callers from
-    /// repeating the work.
-    fn is_result_safe(&self) -> bool {
-        // Check the lease first. The watchdog records the fate before it stops renewing the lease,
-        // so a save that completes between the two checks can't make both return `false`.
-        self.lease.is_kept_for_result() || self.fate().is_undisputed()
-    }
-
-    fn fate(&self) -> Fate {
-        self.result.as_ref().map_or(Fate::Unsaved, |it| it.fate())
-    }
-
-    /// Sends the result of an idempotent call to the local waiters. An at-most-once call first
-    /// waits for the final write to its mark.
-    async fn publish_result(&self) {
-        let Some(result) = &self.result else { return };
-        result.mark_closed().await;
-        if let Some((front, _)) = &self.front {
+    /// Sends the result of an idempotent call to the local waiters.
+    fn publish(&self, result: &CallResult) {
+        if let Some((front, _)) = &self.holdings.front {
             front.queue.publish(result.text.clone());
         }
     }
@@ -176,17 +140,13 @@ impl LockGuard {
         permit.watch(pin!(self.save_and_release())).await
     }
 
-    /// Tells the watchdog to save the result, if there is one.
+    /// Tells the watchdog to save the result.
     ///
     /// The result can be saved even if the lock was lost, unless another call has since acquired
     /// the lock or saved a result.
-    pub(super) async fn save_while_held(&mut self) {
-        let Some(result) = self.result.take() else {
-            return;
-        };
-
+    pub(super) async fn save_while_held(&self, result: Arc<CallResult>) {
         let engine = &self.call.engine;
-        let saving = engine.watchdog.save_while_held(&self.lease, result.clone());
+        let saving = engine.watchdog.save(&self.lease, result.clone());
 
         // Wait for at most one command timeout, as a release does, so that an outage doesn't block
         // the caller. The watchdog keeps trying to save the result.
@@ -195,19 +155,8 @@ impl LockGuard {
             .await;
         result.mark_closed().await;
 
-        if let Some((front, _)) = &self.front
-            && self.lease.is_held()
-        {
-            front.queue.publish(result.text.clone());
-        }
-    }
-
-    /// Starts saving the result of a dropped guard, if no release is about to carry it because an
-    /// outer call or background work still uses the lock.
-    pub(super) fn save_if_lock_is_in_use(&mut self) {
-        let lease = &self.lease;
-        if let Some(result) = self.result.take_if(|_| lease.is_nested() || !lease.seal()) {
-            drop(self.call.engine.watchdog.save_while_held(lease, result));
+        if self.lease.is_held() {
+            self.publish(&result);
         }
     }
 
@@ -215,13 +164,14 @@ impl LockGuard {
     /// mark. Returns `false` if the write failed or can't be sent yet, in which case the guard's
     /// `Drop` takes care of it.
     pub(super) async fn close_mark_before_release(&mut self) -> bool {
-        if let (Some(replay), Some(attempt)) = (self.replay.take(), &self.attempt) {
+        if let (Some(replay), Some(attempt)) = (self.replay.take(), &self.holdings.attempt) {
             let (result, record) = *replay;
             let is_accepted = attempt.accepts_replay(&record).await;
             self.save(is_accepted.then_some(result));
         }
 
         let Some(attempt) = self
+            .holdings
             .attempt
             .as_ref()
             .filter(|attempt| attempt.blocks_release())
@@ -231,7 +181,7 @@ impl LockGuard {
 
         // Don't close the mark while other work retains the lease or the attempt, because that work
         // may still have side effects.
-        if !self.lease.seal() || self.lease.retained_attempt().is_some() {
+        if self.lease.seal().is_some() || self.lease.retained_attempt().is_some() {
             return false;
         }
 

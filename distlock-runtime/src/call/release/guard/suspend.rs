@@ -68,21 +68,20 @@ impl LockGuard {
             return Err(error);
         }
 
-        self.call.engine.watchdog.unwatch(&self.lease);
         let ended = self.lease.end();
         let remaining = ended.map_err(|reason| self.lease.lost_error(reason))?;
 
-        self.announce_end();
+        let Some(token) = self.take_token() else {
+            return Err(self.lease.lost_error(LostReason::Released));
+        };
+        token.begin_release(self.lease.acquisition(), Time::FAR_FUTURE);
+
         let (ticket, mut claim) = self.new_ticket(duration);
         match self.transfer_to(&claim, remaining).await {
             Ok(true) => {
-                self.is_released = true;
-                claim.is_unsettled = false;
+                claim.forget();
+                token.transferred();
                 claim.acquisition.reporter().suspended();
-
-                // A delayed acquisition could still set the old token once the lock is free. Only a
-                // release finds out whether such a request is in flight.
-                self.call.engine.watchdog.release_again(self.acquisition());
                 Ok(ticket)
             }
             Ok(false) => {
@@ -91,8 +90,11 @@ impl LockGuard {
                 Err(self.lease.lost_error(reason))
             }
             Err(error) if error.is(Cause::NoTransfers) => {
-                claim.is_unsettled = false;
-                let _ = self.send_release(self.release_timeout(remaining)).await;
+                claim.forget();
+                let timeout = self.release_timeout(remaining);
+                let _ = token
+                    .release(&self.lease, None, timeout, Time::FAR_FUTURE)
+                    .await;
                 Err(transfer::unsupported("suspend", &self.call.engine))
             }
             Err(error) => {
@@ -100,7 +102,7 @@ impl LockGuard {
                 let attempts = claim.acquisition.request.attempts();
 
                 // Release the old token first. After that, a late transfer can't succeed.
-                drop(self);
+                drop(token);
                 Err(claim.engine.store_error(operation, attempts, error))
             }
         }
@@ -112,7 +114,7 @@ impl LockGuard {
         transfer::check("suspend", request.keys.len(), &request.settings)?;
         transfer::check_duration("suspend", duration)?;
 
-        if self.lease.seal() {
+        if self.lease.seal().is_none() {
             return Ok(());
         }
         let reason = "a `spawn_blocking` closure is still using the lock; await it first";
@@ -141,8 +143,7 @@ impl LockGuard {
         let (ticket, token) = Ticket::new(self.lease.key());
         let acquisition = Acquisition::with_token(suspended, token);
         let mut claim = Claim::new(self.call.engine.clone(), acquisition);
-        claim.acquisition.note_time();
-        claim.is_unsettled = true;
+        claim.begin_request();
         (ticket, claim)
     }
 

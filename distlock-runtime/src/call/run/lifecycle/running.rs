@@ -38,7 +38,7 @@ pub(super) struct Running {
     level: Option<Level>,
     /// Whether the caller is a job or a leader, which drops its calls whenever it has to stop.
     is_in_background: bool,
-    /// One for each `finish_on_drop` future around a plain function that is pending.
+    /// While a plain function is pending, these keep the `finish_on_drop` futures around it running.
     protections: Vec<Protection>,
 }
 
@@ -113,7 +113,7 @@ impl Drop for Running {
         }
 
         #[cfg(feature = "idempotent")]
-        if let Some(attempt) = &guard.attempt {
+        if let Some(attempt) = &guard.holdings.attempt {
             return attempt.report_drop();
         }
 
@@ -144,7 +144,7 @@ fn report_drop(guard: &LockGuard, running: &Running) {
 
     // A reader changes nothing, and a reentrant call that adds no keys releases nothing.
     let is_harmless =
-        settings.mode == LockMode::Read || (lease.is_nested() && guard.added.is_none());
+        settings.mode == LockMode::Read || (lease.is_nested() && guard.holdings.added.is_none());
     let is_expected = settings.is_quiet_on_drop
         || settings.origin != Origin::Application
         || running.is_in_background
@@ -171,8 +171,8 @@ pub(super) fn begin_to_hold(
         // Create the at-most-once attempt if it doesn't exist yet. A call that sent its mark with
         // the lock request created the attempt earlier, so that dropping the call would clear the
         // mark.
-        if guard.attempt.is_none() {
-            guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
+        if guard.holdings.attempt.is_none() {
+            guard.holdings.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
         }
         level.hold(&mut guard)?;
     } else {
