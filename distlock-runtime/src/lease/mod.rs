@@ -314,11 +314,11 @@ impl Lease {
         }))
     }
 
-    /// Returns how much longer the lock of an ended lease is valid, if it is still being renewed for
-    /// an unsaved result. Otherwise, returns zero.
+    /// Returns how much longer the lock of an ended lease is valid, or zero once it is no longer
+    /// renewed.
     pub(crate) fn kept_for(&self) -> Duration {
         let record = self.0.record.upgrade();
-        let renewal = record.and_then(|record| record.entry.lock().active_renewal());
+        let renewal = record.and_then(|record| record.entry.lock().active_renewal().copied());
         renewal.map_or_default(|renewal| renewal.end().remaining())
     }
 

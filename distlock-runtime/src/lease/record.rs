@@ -101,8 +101,8 @@ impl Entry {
         }
     }
 
-    pub(super) fn active_renewal(&self) -> Option<RenewalState> {
-        self.renewal.filter(|_| self.state.is_renewed())
+    pub(super) fn active_renewal(&self) -> Option<&RenewalState> {
+        self.renewal.as_ref().filter(|_| self.state.is_renewed())
     }
 
     /// Returns the renewal state, if `lease` is the one that is being renewed.
@@ -127,7 +127,7 @@ impl Entry {
     /// Returns where the record belongs after its latest change.
     pub(super) fn next_place(&self) -> Place {
         let state = &self.state;
-        let renewal = self.renewal.as_ref().filter(|_| state.is_renewed());
+        let renewal = self.active_renewal();
         Place {
             due: renewal.map_or(state.due, |it| it.next().min(state.due)),
             is_listed: state.saves > 0 || state.is_prefetch() || state.delays_next_call(Tick::MAX),

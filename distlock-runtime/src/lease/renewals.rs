@@ -308,7 +308,7 @@ impl Tokens {
     pub(super) fn verify(self: &Arc<Self>, token: &str) {
         let now = Time::now();
         self.withdraw(token, &|it| {
-            it.renewal = it.renewal.map(|it| it.due_at(now))
+            it.renewal = it.renewal.map(|it| it.due_at(now));
         });
     }
 

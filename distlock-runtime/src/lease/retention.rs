@@ -4,8 +4,8 @@
 //! This works by reference counting. All [`Retention`]s of a lease share one [`Retained`]. If the call
 //! finishes first, it leaves what it holds there, to be dropped along with the last retention.
 //!
-//! A lost lock is released without delay, but an at-most-once attempt still has to outlive the work
-//! that it started. Such work retains only the attempt, through a second [`Retained`].
+//! Work that starts after the lock was lost doesn't delay the release, but an at-most-once attempt still
+//! has to outlive it. Such work retains only the attempt, through a second [`Retained`].
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -99,8 +99,8 @@ impl Retry {
         now: Time,
         ttl: Duration,
     ) -> Option<(Retry, Time)> {
-        let (has_failed, had_failed) = (answer == Answer::Failed, self.repeats_until.is_none());
-        self.streak = if has_failed == had_failed {
+        let (has_failed, was_failing) = (answer == Answer::Failed, self.repeats_until.is_none());
+        self.streak = if has_failed == was_failing {
             self.streak.saturating_add(1)
         } else {
             0
@@ -113,7 +113,7 @@ impl Retry {
         }
 
         self.round = self.round.max(Round::Repeat);
-        if had_failed || self.confirmed.is_some() {
+        if was_failing || self.confirmed.is_some() {
             self.confirmed = Some(sent);
         }
 

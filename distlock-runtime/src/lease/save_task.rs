@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
 
 use super::Lease;
+use super::retention::Retention;
 use super::retry::pause_after_failures;
 use super::save::{renew_unsaved, save, save_tombstone};
 use super::state::Event;
@@ -27,7 +28,13 @@ use crate::store::StoreError;
 use crate::{LostReason, events};
 
 /// Saves the result in `locks`, which the record of `token` already counts. `root` is their lease.
-pub(super) async fn run(token: TokenRef, root: Lease, locks: Acquisition) {
+/// If its call hasn't ended yet, `retention` delays that end.
+pub(super) async fn run(
+    token: TokenRef,
+    root: Lease,
+    locks: Acquisition,
+    retention: Option<Retention>,
+) {
     let Some(result) = locks.result() else { return };
     let mut task = SaveTask {
         token: &token,
@@ -52,6 +59,9 @@ pub(super) async fn run(token: TokenRef, root: Lease, locks: Acquisition) {
         }
     });
 
+    // Dropping the retention may start the release, and a shutdown must not slip in before that.
+    let closing = token.clone().begin_closing();
+
     // The result has its fate before the renewals stop. `LockGuard::save_and_release` checks for
     // renewals first and the fate second, so at least one of its checks succeeds.
     let is_ours = |it: &Acquisition| it.result().is_some_and(|it| Arc::ptr_eq(it, result));
@@ -59,6 +69,7 @@ pub(super) async fn run(token: TokenRef, root: Lease, locks: Acquisition) {
         entry.saving.retain(|it| !is_ours(it));
         entry.state.step(Event::SaveEnded, Time::now());
     });
+    drop((retention, closing));
 }
 
 /// The attempts to save one result.

@@ -28,8 +28,8 @@ const NEVER: Time = Time::FAR_FUTURE;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct State {
     pub(super) stage: Stage,
-    /// When the watchdog takes its next step. While the token has an owner, this is the owner's
-    /// deadline, or the end of `min_hold`.
+    /// When the watchdog takes its next step, or [`NEVER`] if it has none or is already taking it.
+    /// In `Held`, that step is the end of `min_hold`. In the owner's other stages, it is to take over.
     pub(super) due: Time,
     /// The end of `min_hold`. An earlier release becomes a last renewal that lasts until this time.
     pub(super) not_before: Time,
@@ -196,6 +196,7 @@ impl State {
                 self.purpose = Purpose::Cancelled;
                 return self.step(Event::Withdraw, now);
             }
+            // A shutdown can't wait for `min_hold`, so `not_before` alone has to enforce it.
             (Event::Shutdown, Held) if self.due != NEVER => self.due = now,
             (Event::Seize, Held) => self.release(now),
 

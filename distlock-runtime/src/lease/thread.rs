@@ -36,7 +36,7 @@ async fn start_due_work(tokens: &Arc<Tokens>) {
                 Work::Renew(renewal) => renewals.push(renewal),
                 Work::Lose(lease, reason) => task::spawn(async move { lease.lose(reason, 0) }),
                 Work::EndMinHold(retentions) => task::spawn(async move { drop(retentions) }),
-                Work::Save(lease, locks) => task::spawn(save_task::run(token, lease, locks)),
+                Work::Save(lease, locks) => task::spawn(save_task::run(token, lease, locks, None)),
                 Work::Release => task::spawn(token.release()),
             }
         }

@@ -142,6 +142,9 @@ impl Watchdog {
     pub(crate) fn retain_until(&self, lease: &Lease, end: Time) {
         let root = lease.root_of(lease.request().keys.first());
         let (token, mut retention) = (self.tokens.of(root), lease.retain());
+        if retention.is_none() {
+            return;
+        }
 
         token.update(|entry| {
             if entry.state.step(Event::MinHold(end), end) == Action::Continue {
@@ -168,8 +171,8 @@ impl Watchdog {
         let (sender, ended) = oneshot::channel();
         if let Ok(runtime) = &self.runtime {
             task::spawn_on(runtime, async move {
-                save_task::run(token, root, locks).await;
-                drop((retention, sender));
+                save_task::run(token, root, locks, retention).await;
+                drop(sender);
             });
         }
         ended

@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - A key has at most one prefetch, which gives way to every other call in this process.
+//! - A prefetch gives way to every other call in this process.
 //! - The watchdog releases a prefetch on time, even if its call isn't polled or its runtime is blocked.
 //! - A chain of hand-overs prefetches for no more calls than the previous chain has reached. If the
 //!   functions are too slow for a hand-over, only the first chain wastes its prefetches.

@@ -232,3 +232,19 @@ fn a_call_waits_for_its_lease_to_be_shortened_only_in_confirmed_release_mode() {
         });
     }
 }
+
+/// Nothing renews a shortened lease, so no waiter could use it. An offer would delay the release by a
+/// second if that waiter isn't polled.
+#[test]
+fn a_shortened_lease_is_released_rather_than_offered_to_a_local_waiter() {
+    scenario(async |locks, store| {
+        let request = || locks.lock("k").ttl(ms(1_500)).wait(ms(60_000));
+        let guard = request().min_hold(ms(200)).acquire().await.unwrap();
+        let mut paused = Box::pin(request().acquire());
+        timeout(ms(10), &mut paused).await.unwrap_err();
+
+        guard.release().await.unwrap();
+        sleep(ms(250)).await;
+        assert_eq!(time_left(&store).await, None);
+    });
+}

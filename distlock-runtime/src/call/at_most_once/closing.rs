@@ -350,7 +350,7 @@ impl Mark for MarkedAttempt {
             (Fate::Saved, _) => self.save_ended(SaveEnd::Saved),
             // Without a result, `settle` has to count from the end of any detached work.
             (_, Some(work)) => {
-                work.defer(DropGuard::new(self, |it| it.save_ended(SaveEnd::Unknown)))
+                work.defer(DropGuard::new(self, |it| it.save_ended(SaveEnd::Unknown)));
             }
             (_, None) => self.save_ended(SaveEnd::Unknown),
         }

@@ -138,8 +138,7 @@ impl LockGuard {
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
         let timeout = self.release_timeout(remaining);
 
-        self.holdings
-            .pass_on(&self.call.engine, &self.lease, remaining);
+        self.holdings.pass_on(&self.call.engine, &self.lease);
         let Some(token) = self.take_token() else {
             return Ok(());
         };
@@ -228,16 +227,15 @@ impl LockGuard {
     /// Leaves the call's holdings to the last of its retentions.
     fn postpone(&mut self, retained: &Arc<Retained>) {
         let (engine, lease) = (&self.call.engine, &self.lease);
-
-        // Let the caller's span close. Otherwise, `min_hold` would be included in the duration of the
-        // caller's request.
-        if lease.settings().min_hold.is_some() {
-            lease.request().context.leave_caller();
-        }
-
         let is_saving = lease.is_only_saving(retained);
         let closing = is_saving.then(|| engine.watchdog.begin_closing(lease));
         retained.defer((self.holdings.later(engine, lease, Holdings::close), closing));
+
+        // Let the caller's span close. Otherwise, `min_hold` would be included in the duration of the
+        // caller's request. This comes last, because the application's subscriber may panic.
+        if lease.settings().min_hold.is_some() {
+            lease.request().context.leave_caller();
+        }
     }
 
     pub(in crate::call) fn new(call: ActiveCall, Leased { lease, token }: Leased) -> LockGuard {

@@ -7,7 +7,6 @@
 
 use std::mem::{self, DropGuard};
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -48,7 +47,8 @@ impl Holdings {
     ) -> impl Send + use<> {
         let rest = (mem::take(self), engine.clone().enter_again(), lease.clone());
         DropGuard::new(rest, move |mut rest| {
-            step(&mut rest.0, &rest.1.engine, &rest.2)
+            let (holdings, call, lease) = &mut rest;
+            step(holdings, &call.engine, lease);
         })
     }
 
@@ -71,12 +71,12 @@ impl Holdings {
     }
 
     fn end(&mut self, engine: &Arc<Engine>, lease: &Lease) {
-        if let Ok(remaining) = lease.end() {
-            self.pass_on(engine, lease, remaining);
+        if lease.end().is_ok() {
+            self.pass_on(engine, lease);
         }
 
-        // Release even if the lease is lost. The call may still hold its other locks, or the lock may
-        // still exist on a minority of the servers.
+        // Dropping the token makes the watchdog release it. That is needed even if the lease is lost,
+        // because the call's other locks may still exist, and so may this one on some servers.
         self.token = None;
         if self.is_reported {
             lease.reporter().ended(lease.held_for());
@@ -84,12 +84,12 @@ impl Holdings {
     }
 
     /// Hands the lock over to the next local caller without contacting the store, if one is waiting.
-    /// `remaining` is how much time the lease still had when it ended.
+    /// `lease` must have ended.
     ///
     /// A call with several keys hands over only its hot key (see `acquire/wait_hot.rs`), and is left
     /// with a token for the others. A release normally confirms that the lock was still held, so a
     /// call that hands its lock over may not notice that the store has lost it.
-    pub(super) fn pass_on(&mut self, engine: &Engine, lease: &Lease, remaining: Duration) {
+    pub(super) fn pass_on(&mut self, engine: &Engine, lease: &Lease) {
         let (Some(token), Some((front, hand_overs))) = (&self.token, &self.front) else {
             return;
         };
@@ -99,11 +99,15 @@ impl Holdings {
         // still be open and locking the lock's row, and a hand-over would bypass that protection.
         let settings = lease.settings();
         let can_pass = settings.idempotent.is_none() && !lease.is_held_in_transaction();
-        let is_fresh = remaining > settings.ttl / 2 && !engine.is_closing();
         let Some(hand_overs) = hand_overs.next() else {
             return;
         };
-        if !can_pass || !is_fresh || front.queue.waiting() == 0 {
+        if !can_pass || engine.is_closing() || front.queue.waiting() == 0 {
+            return;
+        }
+
+        // This also rules out a lock that is no longer renewed, because it was shortened or lost.
+        if lease.kept_for() <= settings.ttl / 2 {
             return;
         }
 
