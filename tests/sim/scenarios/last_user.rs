@@ -74,7 +74,8 @@ fn giving_up_a_nested_calls_save_does_not_release_its_callers_lock() {
             let nested = locks.lock("k").idempotent(ms(1_000)).name("work");
             nested.run(work(ms(0))).await?;
 
-            sleep(ms(5_000)).await;
+            // The watchdog gives up after one `ttl`.
+            sleep(ms(40_000)).await;
             Ok::<_, LockError>(is_held_by(&store, &Lease::current().unwrap()).await)
         });
 

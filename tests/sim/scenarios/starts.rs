@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::sim::here;
+use crate::sim::logs::on_event;
 use crate::{LockRequest, OnLost};
 
 const HOUR: Duration = ms(3_600_000);
@@ -18,6 +19,21 @@ fn request(locks: &LockManager) -> LockRequest {
 
 fn must_not_start() -> impl Future<Output = Result<(), LockError>> {
     std::future::poll_fn(|_| panic!("the function has started without its lock"))
+}
+
+/// The application's logger runs between the grant and the function's first poll.
+#[test]
+fn function_does_not_start_if_the_lock_is_lost_right_after_it_is_granted() {
+    scenario(async |locks, store| {
+        let _subscriber = on_event(move |event| {
+            if format!("{event:?}").contains("lock acquired") {
+                store.lose("k");
+            }
+        });
+
+        let call = request(&locks).run(must_not_start());
+        assert_eq!(loss(call).await.0, LostReason::Gone);
+    });
 }
 
 #[test]

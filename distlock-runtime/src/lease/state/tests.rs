@@ -13,6 +13,9 @@ const TTL: Duration = Duration::from_millis(200);
 const START: Time = Time::from_nanos(1_000_000_000);
 const ANSWERS: [Answer; 3] = [Answer::Settled, Answer::Unsettled, Answer::Failed];
 
+/// About twice the number of steps that exist. A token whose life has no end would exceed any limit.
+const MAX_STEPS: usize = 2_000_000;
+
 /// A token's state, and what has happened to it so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
@@ -51,7 +54,9 @@ static STEPS: LazyLock<Vec<Step>> = LazyLock::new(|| {
     let mut seen = BTreeSet::from_iter(open.clone());
     let mut steps = Vec::new();
 
-    while let Some(before) = open.pop() {
+    while let Some(before) = open.pop()
+        && steps.len() < MAX_STEPS
+    {
         for event in before.possible_events() {
             let mut after = before;
             let action = after.apply(event);
@@ -224,6 +229,11 @@ fn check(applies: impl Fn(&Step) -> bool, rule: impl Fn(&Step) -> bool) {
 /// Returns whether the token has no owner any more, and its lock may be blocking other callers.
 fn is_orphan(step: &Step) -> bool {
     step.after.is_left_to_watchdog() && step.after.may_be_locked
+}
+
+#[test]
+fn the_search_reaches_the_end_of_every_sequence() {
+    assert!(STEPS.len() < MAX_STEPS);
 }
 
 #[test]
