@@ -8,10 +8,10 @@ use super::record::Work;
 use super::renewals::Renewals;
 use super::save_task;
 use super::tokens::Tokens;
-use crate::LostReason;
 use crate::base::clock::Time;
 use crate::base::task;
 use crate::store::{Lost, Store};
+use crate::{LostReason, events};
 
 /// Returns once the lock manager has been dropped and no work is left.
 pub(super) async fn work(tokens: Arc<Tokens>) {
@@ -27,15 +27,17 @@ async fn start_due_work(tokens: &Arc<Tokens>) {
     while let now = Time::now()
         && let Some((all, wakes_at)) = tokens.take_due(now)
     {
-        // The application's wakers and subscribers may panic. Each piece of work that can run them has
-        // its own task, so that a panic doesn't lose the rest.
+        // The application's wakers and subscribers may panic. Each piece of work that can run them is
+        // contained or has its own task, so that a panic doesn't lose the rest.
         let mut renewals = Vec::new();
         for (token, work) in all {
             match work {
                 Work::Nothing => {}
                 Work::Renew(renewal) => renewals.push(renewal),
                 Work::Lose(lease, reason) => task::spawn(async move { lease.lose(reason, 0) }),
-                Work::EndMinHold(retentions) => task::spawn(async move { drop(retentions) }),
+                // A call that finished before a task had dropped these would neither shorten its
+                // lease nor release its lock.
+                Work::EndMinHold(retentions) => _ = events::contained(|| drop(retentions)),
                 Work::Save(lease, locks) => task::spawn(save_task::run(token, lease, locks, None)),
                 Work::Release => task::spawn(token.release()),
             }
