@@ -20,7 +20,7 @@ pub(crate) struct Retention {
     _innermost_first: Vec<Arc<Retained>>,
 }
 
-/// What a call has left behind for its last retention to drop.
+/// Stores a finished call's holdings, and drops them along with the last retention.
 #[derive(Default)]
 pub(crate) struct Retained(Mutex<Vec<Box<dyn Send>>>);
 

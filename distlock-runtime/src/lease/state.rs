@@ -122,7 +122,7 @@ pub(super) enum Event {
     Overflow,
 }
 
-/// What the sender of an event has to do next.
+/// The next step for the sender of an event.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Action {
     Continue,
@@ -311,8 +311,8 @@ impl State {
 
     /// Returns whether a local call that was refused at the tick `refused` should wait for this token.
     ///
-    /// It only waits for distlock's own steps. If the application's work or `min_hold` delays the
-    /// release, the call would wait in vain.
+    /// A call only waits for distlock's own steps. If the application's work or `min_hold` delays
+    /// the release, the call would wait in vain.
     pub(super) fn delays_next_call(&self, refused: Tick) -> bool {
         match self.stage {
             Stage::Releasing(_) => true,

@@ -1,4 +1,4 @@
-//! What the next local call and a shutdown need to know about the tokens of earlier calls.
+//! Lets the next local call and a shutdown find the tokens of earlier calls, and wait for them.
 //!
 //! A call that is dropped, loses its lock or releases in the background leaves its release to another
 //! task. Until that release reaches the store, the next call in this process may find the lock still

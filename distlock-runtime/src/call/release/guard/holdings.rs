@@ -1,4 +1,4 @@
-//! What a call holds, and the steps that give it up without waiting.
+//! Defines [`Holdings`], which gives up a call's token, mark and permits without waiting.
 //!
 //! 1. If background work retains the call's lease, the guard leaves these steps to the last retention.
 //! 2. [`Holdings::close`] writes an at-most-once call's mark for the last time, in the background.
