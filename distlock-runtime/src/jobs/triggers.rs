@@ -57,8 +57,8 @@ pub(super) struct Announcements {
     jobs: Mutex<BTreeMap<(u32, u64), Sender<()>>>,
     /// Set once the task that polls the list is spawned.
     watcher: OnceLock<()>,
-    /// The announcements that have yet to be written, each with a random ID.
-    unwritten: Mutex<Vec<(u64, Announcement)>>,
+    /// The announcements that have yet to be written, each with a random ID and its job's hash.
+    unwritten: Mutex<Vec<(u64, u32)>>,
     /// Held while writing the list. The next writer sends all pending entries in one batch.
     writer: Turns,
 }
@@ -87,8 +87,7 @@ impl Announcements {
     /// Tells all replicas of `job` to read its state. Concurrent calls share their requests.
     pub(super) async fn announce(&self, job: &str, patience: Duration) -> Result<(), LockError> {
         let number = random::uuid().as_u64_pair().1;
-        let entry = Announcement::new(job, Seconds::now());
-        self.unwritten.lock().push((number, entry));
+        self.unwritten.lock().push((number, hash(job)));
         // Remove the entry if this call fails or is dropped, because no other caller needs it
         // written.
         let _entry = DropGuard::new((), |()| {
@@ -103,10 +102,10 @@ impl Announcements {
         }
 
         let batch = self.unwritten.lock().clone();
+        let jobs: Vec<_> = batch.iter().map(|(_, job)| *job).collect();
         let max_bytes = self.locks.engine.capabilities(TRIGGERS_KEY).longest_result;
         let append = |list: &mut List| {
-            let entries = batch.iter().map(|(_, entry)| *entry);
-            list.append(entries, max_bytes, Seconds::now());
+            list.append(&jobs, max_bytes, Seconds::now());
             Ok(())
         };
         let record = SharedValue::new(&self.locks, TRIGGERS_KEY, patience)?;
@@ -146,7 +145,7 @@ impl Announcements {
     }
 }
 
-fn contains(announcements: &[(u64, Announcement)], number: u64) -> bool {
+fn contains(announcements: &[(u64, u32)], number: u64) -> bool {
     announcements.iter().any(|(known, _)| *known == number)
 }
 

@@ -39,16 +39,17 @@ pub(super) struct List {
 pub(super) struct Announcement {
     /// The [`hash`] of the job's key.
     pub(super) job: u32,
-    /// A random number that tells the entries of one job apart.
+    /// A random number that tells the entries of one job apart. A reader would skip the entries
+    /// between two equal ones, so an announcement that is written twice gets two numbers.
     number: u64,
     /// When the entry was created. Older versions of distlock don't write this field.
     time: Option<Seconds>,
 }
 
 impl Announcement {
-    pub(super) fn new(job: &str, now: Seconds) -> Announcement {
+    fn new(job: u32, now: Seconds) -> Announcement {
         Announcement {
-            job: hash(job),
+            job,
             number: fastrand::u32(..).into(),
             time: Some(now),
         }
@@ -68,15 +69,11 @@ impl List {
         self.epoch.is_some()
     }
 
-    /// Appends entries. The record stays below `max_bytes`.
-    pub(super) fn append(
-        &mut self,
-        new: impl Iterator<Item = Announcement>,
-        max_bytes: usize,
-        now: Seconds,
-    ) {
+    /// Appends an entry for each [`hash`] in `jobs`. The record stays below `max_bytes`.
+    pub(super) fn append(&mut self, jobs: &[u32], max_bytes: usize, now: Seconds) {
         self.tidy(now);
-        self.entries.extend(new);
+        let entries = jobs.iter().map(|&job| Announcement::new(job, now));
+        self.entries.extend(entries);
 
         let max = (max_bytes / ENTRY_BYTES).clamp(MIN_ENTRIES, MAX_ENTRIES);
         self.entries.drain(..self.entries.len().saturating_sub(max));
@@ -92,7 +89,7 @@ impl List {
             self.epoch = Some(fastrand::u32(..).into());
             // Add a placeholder entry, because a reader detects missed entries by looking for the
             // last entry that it saw. The placeholder uses the empty key, which no job can have.
-            self.entries.insert(0, Announcement::new("", now));
+            self.entries.insert(0, Announcement::new(hash(""), now));
         }
 
         self.entries.drain(..self.expired(now));
@@ -167,9 +164,23 @@ mod tests {
     use super::*;
 
     fn with_entries(mut list: List, count: usize, max_bytes: usize, now: u64) -> List {
-        let entries = (0..count).map(|job| Announcement::new(&job.to_string(), Seconds(now)));
-        list.append(entries, max_bytes, Seconds(now));
+        let jobs: Vec<_> = (0..count).map(|job| hash(&job.to_string())).collect();
+        list.append(&jobs, max_bytes, Seconds(now));
         list
+    }
+
+    /// A slow writer repeats the announcements that the next writer has already sent for it.
+    #[test]
+    fn a_repeated_announcement_does_not_hide_the_entries_before_it() {
+        let mut list = List::parse(Value::Null);
+        list.append(&[1], usize::MAX, Seconds(0));
+        let seen = list.clone();
+
+        list.append(&[2], usize::MAX, Seconds(0));
+        list.append(&[1], usize::MAX, Seconds(0));
+
+        let (new, _) = list.since(Some(&seen));
+        assert_eq!(new.iter().map(|it| it.job).collect::<Vec<_>>(), [2, 1]);
     }
 
     #[test]
