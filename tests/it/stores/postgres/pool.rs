@@ -72,13 +72,20 @@ async fn only_requests_without_a_batch_open_spare_connections_if_the_size_and_th
     save_large_results(&locks).await;
     assert!(connections(&database, &role).await <= 4);
 
-    // This limit was chosen for two processes.
-    let (url, role) = limited(&database, 10).await;
-    let locks = builder(url).build().await.unwrap();
-    for _ in 0..3 {
-        save_large_results(&locks).await;
+    // These limits were chosen for two processes.
+    for (of_role, of_database) in [(10, -1), (-1, 10)] {
+        let database = Database::create().await;
+        let (url, role) = limited(&database, of_role).await;
+        let limit = format!("ALTER DATABASE %I CONNECTION LIMIT {of_database}");
+        let alter = format!("DO $$ BEGIN EXECUTE format('{limit}', current_database()); END $$");
+        database.run(&alter).await;
+
+        let locks = builder(url).build().await.unwrap();
+        for _ in 0..3 {
+            save_large_results(&locks).await;
+        }
+        assert!(connections(&database, &role).await <= 4);
     }
-    assert!(connections(&database, &role).await <= 4);
 
     let (url, role) = limited(&database, -1).await;
     let locks = builder(url).build().await.unwrap();
