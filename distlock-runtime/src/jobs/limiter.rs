@@ -28,6 +28,7 @@
 //!   lock, or that isn't being polled, therefore can't keep other jobs from starting.
 
 use std::collections::{BTreeMap, HashMap};
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -125,9 +126,6 @@ struct Limit {
 #[derive(Default)]
 pub(super) struct Permit(Option<(Arc<StepLimiter>, u64)>);
 
-/// A guard that removes a step from the queue when dropped.
-struct Waiter<'a>(&'a StepLimiter, (Priority, u64));
-
 impl StepLimiter {
     /// Returns a lock manager's limiter. `key` is the key of any of its jobs.
     pub(super) fn of(locks: &LockManager, key: &str) -> Arc<StepLimiter> {
@@ -170,7 +168,7 @@ impl StepLimiter {
 
             let place = (priority, steps.number());
             steps.waiting.insert(place, sender);
-            Waiter(self, place)
+            DropGuard::new(place, |place| _ = self.steps.lock().waiting.remove(&place))
         };
 
         self.start_expiry_task()?;
@@ -328,12 +326,6 @@ impl Drop for Permit {
         if let Some((limiter, number)) = &self.0 {
             limiter.change(|steps| _ = steps.in_progress.remove(number));
         }
-    }
-}
-
-impl Drop for Waiter<'_> {
-    fn drop(&mut self) {
-        self.0.steps.lock().waiting.remove(&self.1);
     }
 }
 

@@ -4,6 +4,7 @@
 //! as it does during a shutdown: every wait returns [`LockError::ShuttingDown`], and so does any
 //! attempt to start a run.
 
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -22,9 +23,6 @@ pub(super) struct StopSignal {
     /// Notified when the job is stopped, and when a change ends.
     changed: Notify,
 }
-
-/// A guard that marks a change to the job's state as in flight.
-pub(super) struct ChangeGuard<'a>(&'a StopSignal);
 
 impl StopSignal {
     /// Stops the job. Returns `false` if it was stopped already.
@@ -60,26 +58,22 @@ impl StopSignal {
         }
     }
 
-    /// Marks a change as in flight. Call this before checking the signal, so that either the change
-    /// sees that the job was stopped, or [`changes_ended`](Self::changes_ended) waits for the
-    /// change.
-    pub(super) fn begin_change(&self) -> ChangeGuard<'_> {
+    /// Marks a change as in flight, until the returned guard is dropped. Call this before checking
+    /// the signal, so that either the change sees that the job was stopped, or
+    /// [`changes_ended`](Self::changes_ended) waits for the change.
+    pub(super) fn begin_change(&self) -> impl Sized {
         self.changes.fetch_add(1, Ordering::SeqCst);
-        ChangeGuard(self)
+        DropGuard::new((), move |()| {
+            self.changes.fetch_sub(1, Ordering::SeqCst);
+            if self.is_stopped() {
+                self.changed.notify_waiters();
+            }
+        })
     }
 
     /// Waits until no change of the job's state is in flight.
     pub(super) async fn changes_ended(&self) {
         let has_ended = || self.changes.load(Ordering::SeqCst) == 0;
         when(&self.changed, || has_ended().then_some(())).await;
-    }
-}
-
-impl Drop for ChangeGuard<'_> {
-    fn drop(&mut self) {
-        self.0.changes.fetch_sub(1, Ordering::SeqCst);
-        if self.0.is_stopped() {
-            self.0.changed.notify_waiters();
-        }
     }
 }

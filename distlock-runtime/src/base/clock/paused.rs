@@ -1,6 +1,7 @@
 //! Makes distlock's clocks follow a Tokio runtime's paused time, for use in application tests.
 
 use std::future::pending;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -20,10 +21,9 @@ static RUNTIMES: Mutex<Vec<(Id, Instant, Duration)>> = Mutex::new(Vec::new());
 /// is the current wall-clock time, measured since 1970.
 pub(crate) fn follow(start: Duration) {
     let runtime = Handle::current();
-    let registration = Registration(runtime.id());
-    RUNTIMES
-        .lock()
-        .push((registration.0, Instant::now(), start));
+    let id = runtime.id();
+    RUNTIMES.lock().push((id, Instant::now(), start));
+    let registration = DropGuard::new(id, |id| RUNTIMES.lock().retain(|(it, ..)| *it != id));
     IS_USED.store(true, Ordering::Relaxed);
 
     // The task never ends, so the registration is dropped when the runtime shuts down.
@@ -42,13 +42,4 @@ pub(crate) fn now() -> Option<Duration> {
     let id = Handle::try_current().ok()?.id();
     let (_, begin, start) = *RUNTIMES.lock().iter().find(|(known, ..)| *known == id)?;
     Some(start + begin.elapsed())
-}
-
-/// Removes a runtime from `RUNTIMES` when dropped.
-struct Registration(Id);
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        RUNTIMES.lock().retain(|(id, ..)| *id != self.0);
-    }
 }

@@ -13,6 +13,7 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::Pin;
 
 use tokio::task;
@@ -43,30 +44,20 @@ impl Frame {
     }
 }
 
-/// A guard for a frame on the stack. The calling task is treated as the holder of the frame's lease
-/// until the guard is dropped.
-pub(in crate::call) struct Polling(());
+/// Treats the calling task as the holder of `lease`, until the returned guard is dropped. `is_upper`
+/// means that the frame's body is the call of a lower attribute.
+pub(in crate::call) fn enter(lease: &Lease, is_upper: bool) -> impl Sized + use<> {
+    let frame = Frame {
+        lease: lease.clone(),
+        task: task::try_id(),
+        is_upper,
+    };
+    // This only fails while the thread is exiting, in which case no call is treated as nested.
+    let _ = FRAMES.try_with(|frames| frames.borrow_mut().push(frame));
 
-impl Polling {
-    /// Adds a frame. `is_upper` means that its body is the call of a lower attribute.
-    pub(in crate::call) fn begin(lease: &Lease, is_upper: bool) -> Polling {
-        let frame = Frame {
-            lease: lease.clone(),
-            task: task::try_id(),
-            is_upper,
-        };
-        // This only fails while the thread is exiting, in which case no call is treated as nested.
-        let _ = FRAMES.try_with(|frames| frames.borrow_mut().push(frame));
-        Polling(())
-    }
-}
-
-impl Drop for Polling {
-    fn drop(&mut self) {
-        // The frame is dropped after the borrow ends, because its destructor may run code that
-        // reads the frames.
-        let _ = FRAMES.try_with(|frames| frames.borrow_mut().pop());
-    }
+    // The frame is dropped after the borrow ends, because its destructor may run code that reads
+    // the frames.
+    DropGuard::new((), |()| _ = FRAMES.try_with(|all| all.borrow_mut().pop()))
 }
 
 /// A snapshot of a task's leases, for work that continues outside of that task.
@@ -118,8 +109,7 @@ impl HeldLocks {
 
     /// Lets calls in `work` reenter the locks.
     pub(crate) fn in_scope<T>(&self, work: impl FnOnce() -> T) -> T {
-        let lend = |lease| Polling::begin(lease, false);
-        let _polling: Vec<_> = self.0.iter().map(lend).collect();
+        let _polling: Vec<_> = self.0.iter().map(|lease| enter(lease, false)).collect();
         work()
     }
 }

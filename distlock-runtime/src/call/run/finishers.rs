@@ -7,6 +7,7 @@
 //! directly by the runtime, so it doesn't see its parent's finishers.
 
 use std::cell::RefCell;
+use std::mem::DropGuard;
 
 use super::started::Started;
 
@@ -17,7 +18,7 @@ thread_local! {
 
 /// Polls a finisher once. Its state, `started`, is on the thread-local stack during the poll.
 pub(crate) fn poll_in<T>(started: &Started, poll: impl FnOnce() -> T) -> T {
-    let _entered = Entered::push(started.clone());
+    let _entered = enter(started.clone());
     poll()
 }
 
@@ -29,19 +30,9 @@ pub(in crate::call) fn around_caller<T: Default>(look: impl FnOnce(&[Started]) -
         .unwrap_or_default()
 }
 
-/// A guard that removes an entry from the stack when it is dropped, including during a panic.
-struct Entered(());
-
-impl Entered {
-    fn push(started: Started) -> Entered {
-        // This fails only if the thread is exiting.
-        let _ = FINISHERS.try_with(|finishers| finishers.borrow_mut().push(started));
-        Entered(())
-    }
-}
-
-impl Drop for Entered {
-    fn drop(&mut self) {
-        let _ = FINISHERS.try_with(|finishers| finishers.borrow_mut().pop());
-    }
+/// Adds an entry to the stack, and returns a guard that removes it, including during a panic.
+fn enter(started: Started) -> impl Sized {
+    // This fails only if the thread is exiting.
+    let _ = FINISHERS.try_with(|finishers| finishers.borrow_mut().push(started));
+    DropGuard::new((), |()| _ = FINISHERS.try_with(|it| it.borrow_mut().pop()))
 }

@@ -5,13 +5,13 @@
 //! unanswered lock leaves a tombstone row, with the state `left`, which makes the server reject the
 //! late acquisition.
 
+use std::mem::DropGuard;
 use std::time::Duration;
 
 use serde_json::Value;
 
 use super::PostgresStore;
 use crate::base::erased::boxed;
-use crate::builtin::expiring_map::ExpiringMap;
 use crate::builtin::postgres::connecting::limits::{Limits, Reuse};
 use crate::builtin::postgres::errors::is_connection_limit;
 use crate::builtin::postgres::pooling::pools::Purpose;
@@ -45,10 +45,12 @@ impl PostgresStore {
             }
         }
 
-        let mut guard = UnansweredGuard {
-            unanswered: &self.unanswered,
-            locks,
+        let note_unanswered = || {
+            for lock in locks {
+                self.unanswered.change(lock, |entry| *entry = Some(()));
+            }
         };
+        let guard = DropGuard::new((), |()| note_unanswered());
 
         let limits = if locks.is_empty() {
             Limits::within(time)
@@ -58,7 +60,7 @@ impl PostgresStore {
         let mut rows = self.pools.query_once(query, values, &member, limits).await;
         if rows.as_ref().is_err_and(StoreError::is_interrupted) {
             // Even if the retry succeeds, the first request may still arrive later.
-            guard.record();
+            note_unanswered();
             rows = self
                 .pools
                 .query_once(query, values, &member, limits)
@@ -71,8 +73,7 @@ impl PostgresStore {
         }
 
         if !rows.as_ref().is_err_and(StoreError::is_unanswered) {
-            // Disarm the guard.
-            guard.locks = &[];
+            DropGuard::dismiss(guard);
         }
         rows
     }
@@ -83,25 +84,5 @@ impl PostgresStore {
             && locks
                 .iter()
                 .any(|lock| self.unanswered.change(lock, |entry| entry.is_some()))
-    }
-}
-
-/// Records `locks` as unanswered when dropped. Emptying `locks` disarms the guard.
-struct UnansweredGuard<'a> {
-    unanswered: &'a ExpiringMap<()>,
-    locks: &'a [Lock<'a>],
-}
-
-impl UnansweredGuard<'_> {
-    fn record(&self) {
-        for lock in self.locks {
-            self.unanswered.change(lock, |entry| *entry = Some(()));
-        }
-    }
-}
-
-impl Drop for UnansweredGuard<'_> {
-    fn drop(&mut self) {
-        self.record();
     }
 }

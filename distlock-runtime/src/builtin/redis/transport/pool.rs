@@ -6,11 +6,12 @@
 //!
 //! Each runtime has a [`Slot`] that holds its latest connection attempt. All callers on that
 //! runtime share the attempt, and then share the connection for as long as it is usable. A task on
-//! the runtime owns a [`SlotRemover`], which removes the slot when the runtime shuts down.
+//! the runtime owns a guard, which removes the slot when the runtime shuts down.
 
 use std::future::ready;
+use std::mem::DropGuard;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::Either;
@@ -38,7 +39,7 @@ pub(crate) struct Pool {
 /// One runtime's connection.
 struct Slot {
     /// A unique ID for this slot. Two threads of a runtime may race to create its slot, and the
-    /// losing slot's `SlotRemover` must not remove the winning slot.
+    /// losing slot's guard must not remove the winning slot.
     number: u64,
     id: runtime::Id,
     /// A handle to the runtime, if it belongs to a watchdog.
@@ -222,10 +223,15 @@ impl Slot {
     fn new(runtime: &Handle, pool: &Arc<Pool>) -> Slot {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let remover = SlotRemover {
-            pool: Arc::downgrade(pool),
-            number,
-        };
+
+        // The guard is dropped with its task, when the runtime shuts down.
+        let remover = DropGuard::new(Arc::downgrade(pool), move |pool| {
+            let Some(pool) = pool.upgrade() else { return };
+            let is_ours = |slot: &mut Slot| slot.number == number;
+            let left: Vec<_> = pool.slots.write().extract_if(.., is_ours).collect();
+            // Drop the slot after unlocking, because its destructors may take the lock again.
+            drop(left);
+        });
 
         let connector = pool.connector.clone();
         let watcher = runtime.spawn(boxed(async move {
@@ -250,28 +256,5 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         self.watcher.abort();
-    }
-}
-
-/// Removes a slot when dropped. This happens when the slot's runtime shuts down and drops the task
-/// that owns this guard.
-struct SlotRemover {
-    pool: Weak<Pool>,
-    number: u64,
-}
-
-impl Drop for SlotRemover {
-    fn drop(&mut self) {
-        let Some(pool) = self.pool.upgrade() else {
-            return;
-        };
-
-        let left: Vec<_> = pool
-            .slots
-            .write()
-            .extract_if(.., |slot| slot.number == self.number)
-            .collect();
-        // Drop the slot after unlocking, because its destructors may take the lock again.
-        drop(left);
     }
 }

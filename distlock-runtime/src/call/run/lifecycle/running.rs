@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use super::{Body, Prepared};
 use crate::call::acquire::claim::NoLock;
 use crate::call::at_most_once::MarkedAttempt;
-use crate::call::nested::frames::{self, Polling};
+use crate::call::nested::frames;
 use crate::call::release::guard::LockGuard;
 use crate::call::release::min_hold;
 use crate::call::run::protection::{Protection, finish_enclosing_futures};
@@ -249,7 +249,7 @@ fn poll_body(
         return Poll::Ready(Err(error));
     }
 
-    let polling = Polling::begin(lease, level.is_some_and(|level| !level.is_last()));
+    let polling = frames::enter(lease, level.is_some_and(|level| !level.is_last()));
     if body.as_mut().poll(cx).is_ready() {
         return Poll::Ready(Ok(()));
     }
