@@ -120,7 +120,7 @@ fn words() -> Vec<String> {
             .iter()
             .find(|it| it.option == name)
         {
-            Some(option) => words.extend(option.keywords().map(|word| format!("{name}={word}"))),
+            Some(option) => words.extend(option.all().map(|word| format!("{name}={word}"))),
             None => words.push(name.to_owned()),
         }
     }

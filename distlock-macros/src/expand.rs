@@ -112,13 +112,16 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
         spec: of,
         index,
         leases: leases.get(index).map_or(&[], Vec::as_slice),
-        position: stack::position(spec, index, function.shape),
-        can_hold: spec.can_hold(of),
+        usage: call::Usage {
+            needs_lease: leases.get(index).is_some_and(|it| !it.is_empty()),
+            position: stack::position(spec, index, function.shape),
+            can_hold: spec.can_hold(of),
+            // Only the innermost call knows whether the function has started.
+            is_quiet_on_drop: handles_drop || index < spec.lower.len(),
+            cancels_on_drop: has_on_drop && on_drop.is_none(),
+        },
         is_saved: spec.all().any(Spec::is_idempotent),
         may_detach: on_drop.is_some(),
-        // Only the innermost call knows whether the function has started.
-        is_quiet_on_drop: handles_drop || index < spec.lower.len(),
-        cancels_on_drop: has_on_drop && on_drop.is_none(),
     };
     for (index, lower) in spec.lower.iter().enumerate().rev() {
         let (call, run) = locked(&function, &seen, &layer(index + 1, lower), &inner);
@@ -142,26 +145,18 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
 }
 
 /// One attribute of the function.
-#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct Layer<'a> {
     spec: &'a Spec,
     /// The attribute's position, counted from the top.
     index: usize,
     /// The variables that need a `LeaseSource` from this attribute's call.
     leases: &'a [Ident],
-    /// See [`call::Usage::position`].
-    position: Option<TokenStream>,
-    /// See [`call::Usage::can_hold`].
-    can_hold: bool,
+    usage: call::Usage,
     /// Whether any attribute saves the function's result. Each attribute then needs to be able to
     /// serialize it, because the first one to see the result does that for all of them.
     is_saved: bool,
     /// Whether the call may continue in its own task after it is dropped.
     may_detach: bool,
-    /// See [`call::Usage::is_quiet_on_drop`].
-    is_quiet_on_drop: bool,
-    /// See [`call::Usage::cancels_on_drop`].
-    cancels_on_drop: bool,
 }
 
 /// Wraps the body in the gates of the attributes with `at_most_once`, if there are any.
@@ -296,14 +291,7 @@ fn locked(
     inner: &TokenStream,
 ) -> (TokenStream, TokenStream) {
     let Layer { spec, leases, .. } = layer;
-    let usage = call::Usage {
-        needs_lease: !leases.is_empty(),
-        position: layer.position.as_ref(),
-        can_hold: layer.can_hold,
-        is_quiet_on_drop: layer.is_quiet_on_drop,
-        cancels_on_drop: layer.cancels_on_drop,
-    };
-    let call = call::bind(function, seen, spec, usage);
+    let call = call::bind(function, seen, spec, &layer.usage);
 
     let shared = (spec.or_else.is_some() && spec.at_most_once.is_some()).then(|| {
         let private = private(&spec.krate, Span::mixed_site());

@@ -9,11 +9,16 @@ use std::pin::pin;
 use axum_core::body::Body as AxumBody;
 use bytes::{Buf, BufMut, Bytes};
 use http::HeaderMap;
+use http::header::CONTENT_LENGTH;
 use http_body::Body;
 use http_body_util::{BodyExt, Limited};
 use tokio::task::coop::consume_budget;
 
 pub(super) type BoxError = Box<dyn Error + Send + Sync>;
+
+pub(super) fn declared_length(headers: &HeaderMap) -> Option<u64> {
+    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
 
 /// Reads a body of at most `limit` bytes, and returns its data and its trailers.
 ///

@@ -6,14 +6,14 @@ use std::error::Error;
 
 use bytes::Bytes;
 use distlock_runtime::private::hex;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body;
 use http_body_util::LengthLimitError;
 use sha2::{Digest, Sha256};
 
-use super::body::{BoxError, buffer};
+use super::body::{BoxError, buffer, declared_length};
 use super::key::parse;
 use super::problem::Problem;
 
@@ -59,10 +59,7 @@ pub(super) async fn body<B: Body<Error: Into<BoxError>>>(
     body: B,
     limit: usize,
 ) -> Result<(Bytes, Option<HeaderMap>), Problem> {
-    let declared = head
-        .headers
-        .get(CONTENT_LENGTH)
-        .and_then(|length| length.to_str().ok()?.parse().ok());
+    let declared = declared_length(&head.headers);
     if body.size_hint().lower().max(declared.unwrap_or(0)) > limit as u64 {
         return Err(Problem::RequestTooLarge);
     }

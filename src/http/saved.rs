@@ -5,12 +5,12 @@ use std::fmt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http::header::{CONNECTION, CONTENT_LENGTH};
+use http::header::CONNECTION;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body;
 use serde::{Deserialize, Serialize};
 
-use super::body::{BoxError, buffer};
+use super::body::{BoxError, buffer, declared_length};
 use super::problem::Problem;
 
 /// The default limit for a saved body.
@@ -185,22 +185,12 @@ impl SavedResponse {
 /// Returns the length of the body, if it is known from the size hint, the status or
 /// `Content-Length`.
 pub(super) fn length<B: Body>(response: &Response<B>) -> Option<u64> {
-    let declared = || {
-        response
-            .headers()
-            .get(CONTENT_LENGTH)?
-            .to_str()
-            .ok()?
-            .parse()
-            .ok()
-    };
-
     response
         .body()
         .size_hint()
         .exact()
         .or(has_no_body(response).then_some(0))
-        .or_else(declared)
+        .or_else(|| declared_length(response.headers()))
 }
 
 fn has_no_body<B>(response: &Response<B>) -> bool {

@@ -158,11 +158,7 @@ pub(super) fn date(text: &str) -> Result<SystemTime, String> {
     let text = unquoted(text);
     let of_date = || {
         let nanos = text.parse::<jiff::Timestamp>().ok()?.as_nanosecond();
-        let seconds = u64::try_from(nanos / 1_000_000_000).ok()?;
-        Some(Duration::new(
-            seconds,
-            (nanos % 1_000_000_000).try_into().ok()?,
-        ))
+        Some(Duration::from_nanos_u128(nanos.try_into().ok()?))
     };
 
     let time = text.parse().ok().map(Duration::from_secs).or_else(of_date);

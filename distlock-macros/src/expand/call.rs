@@ -18,13 +18,12 @@ use crate::syntax::params::{self, Param};
 use crate::syntax::types;
 
 /// How the generated code uses the call that [`bind`] builds.
-#[derive(Clone, Copy)]
 #[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
-pub(crate) struct Usage<'a> {
+pub(crate) struct Usage {
     /// Whether a `LeaseSource` is taken from the call, which must then be mutable.
     pub(crate) needs_lease: bool,
     /// The method call that places this attribute among the others, if there are any.
-    pub(crate) position: Option<&'a TokenStream>,
+    pub(crate) position: Option<TokenStream>,
     /// Whether the function can hold this attribute's lock in a transaction.
     pub(crate) can_hold: bool,
     /// Whether to omit the warning that advises `on_drop` when a plain call is dropped.
@@ -50,7 +49,7 @@ pub(crate) fn bind(
     function: &Function,
     params: &[Param],
     spec: &Spec,
-    usage: Usage<'_>,
+    usage: &Usage,
 ) -> TokenStream {
     let Spec { krate, .. } = spec;
     let name = function.name().to_string();
@@ -77,7 +76,7 @@ pub(crate) fn bind(
         None
     };
 
-    let position = usage.position;
+    let position = &usage.position;
     let quiet =
         (usage.is_quiet_on_drop && !spec.is_idempotent()).then(|| quote_mixed!(.quiet_on_drop()));
     let cancel = usage

@@ -271,11 +271,7 @@ impl Names {
         }
 
         let Some(meant) = self.meant(name) else {
-            let list: Vec<String> = self
-                .arguments
-                .iter()
-                .map(|(name, _)| format!("`{name}`"))
-                .collect();
+            let list: Vec<_> = self.all().map(|name| format!("`{name}`")).collect();
             return format!(
                 "unknown argument `{name}`; expected one of {}",
                 list.join(", ")

@@ -95,11 +95,6 @@ pub(crate) const MODE: Words = Words {
 };
 
 impl Words {
-    #[cfg(all(test, feature = "idempotent"))]
-    pub(crate) fn keywords(&self) -> impl Iterator<Item = &'static str> {
-        self.known.iter().map(|(keyword, ..)| *keyword)
-    }
-
     pub(crate) fn all(&self) -> impl Iterator<Item = &'static str> {
         self.known.iter().map(|(word, ..)| *word)
     }

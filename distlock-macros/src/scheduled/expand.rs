@@ -58,7 +58,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
         is_quiet_on_drop: false,
         cancels_on_drop: false,
     };
-    let call = call::bind(&function, &params, spec, usage);
+    let call = call::bind(&function, &params, spec, &usage);
 
     let make_schedule = make_schedule(schedule, krate);
     let due = schedule.due.as_slice();

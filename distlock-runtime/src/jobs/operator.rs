@@ -367,7 +367,7 @@ impl LockManager {
                 JobOutcome::Queued | JobOutcome::Running if until == FollowUntil::Over => {
                     last_sign_of_life = Time::now();
                 }
-                _ if run.skip_reason() == Some(SkipReason::NotTaken) => {
+                _ if run.was_skipped_for(SkipReason::NotTaken) => {
                     return Err(LockError::NoReplica {
                         key: key.to_owned(),
                         polls: state.trigger_poll.is_some(),

@@ -33,7 +33,8 @@ pub(super) enum SkipReason {
 }
 
 impl SkipReason {
-    /// Returns the saved form, which completes the sentence "The run was skipped, because ..".
+    /// Returns the saved form, which completes the sentence "The run was skipped, because ..". The
+    /// texts of `Paused`, `NotTaken` and `TooLate` are read back, and are part of the storage format.
     fn text(self) -> &'static str {
         match self {
             SkipReason::Paused => "the job was paused",
@@ -51,18 +52,6 @@ impl SkipReason {
             SkipReason::NotSaved => "the store has refused to save its outcome",
             SkipReason::Succeeded => "its due time has already succeeded",
         }
-    }
-
-    /// Parses the skip reasons that affect a job's behavior. The first three strings are part of
-    /// the storage format. The fourth only selects a log level, and the others are only displayed.
-    fn parse(text: &str) -> Option<SkipReason> {
-        let reasons = [
-            SkipReason::Paused,
-            SkipReason::NotTaken,
-            SkipReason::TooLate,
-            SkipReason::Succeeded,
-        ];
-        reasons.into_iter().find(|reason| reason.text() == text)
     }
 }
 
@@ -264,13 +253,8 @@ impl Run {
         Some((self.start? + self.took?).max(self.ended.unwrap_or_default().millis()))
     }
 
-    /// Returns why the run was skipped, if it is one of the reasons that `SkipReason::parse`
-    /// recognizes.
-    pub(super) fn skip_reason(&self) -> Option<SkipReason> {
-        if self.outcome != JobOutcome::Skipped {
-            return None;
-        }
-        SkipReason::parse(self.error.as_deref()?)
+    pub(super) fn was_skipped_for(&self, reason: SkipReason) -> bool {
+        self.outcome == JobOutcome::Skipped && self.error.as_deref() == Some(reason.text())
     }
 
     /// Returns a copy of this run with the given outcome, keeping only its ID, owner and start

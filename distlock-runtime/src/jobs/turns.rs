@@ -93,7 +93,7 @@ impl Turns<'_> {
     /// same jobs at the back in every period.
     pub(super) fn count(&mut self, id: RunId, event: &StepResult) {
         let was_in_time = match event {
-            Ok(Event::Ended(run, _)) => run.skip_reason() != Some(SkipReason::TooLate),
+            Ok(Event::Ended(run, _)) => !run.was_skipped_for(SkipReason::TooLate),
             Ok(event) => matches!(event, Event::Held | Event::After(_)),
             // A permanent error uses up the job's turn, because going earlier wouldn't have helped.
             Err(error) => !error.is_transient(),

@@ -7,7 +7,6 @@
 
 mod saved;
 
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
@@ -18,7 +17,9 @@ use crate::base::clock::{Time, unix_millis};
 use crate::base::erased::sort_by;
 use crate::base::random;
 use crate::store::token::Token;
-use crate::store::{Acquired, Cause, Finding, Lock, LockMode, Severity, Store, StoreError};
+use crate::store::{
+    Acquired, Cause, Finding, Lock, LockMode, Severity, Store, StoreError, last_answer,
+};
 use crate::{FencingToken, LockManager};
 
 /// The number of pings to send. The median round-trip time is reported as the latency.
@@ -233,11 +234,7 @@ async fn probe(
     let plain = [Lock { save: None, ..lock }];
     let worked = async {
         let fencing_token = granted(&store.acquire(&plain).await?)?;
-        let failure = OnceLock::new();
-        store
-            .renew(&plain, &|_, answer| keep_error(&failure, answer))
-            .await;
-        failure.into_inner().map_or(Ok(()), Err)?;
+        last_answer(&plain, store, Store::renew).await?;
         while_held.await?;
         Ok(fencing_token)
     }
@@ -270,18 +267,8 @@ async fn wait(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
 }
 
 async fn release(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
-    let failure = OnceLock::new();
-    store
-        .release(&[lock], &|_, answer| keep_error(&failure, answer))
-        .await;
-    failure.into_inner().map_or(Ok(()), Err)
-}
-
-/// Stores the first error of a batch in `failure`.
-fn keep_error<T>(failure: &OnceLock<StoreError>, answer: Result<T, StoreError>) {
-    if let Err(error) = answer {
-        failure.get_or_init(|| error);
-    }
+    last_answer(&[lock], store, Store::release).await?;
+    Ok(())
 }
 
 /// Returns the fencing token if the lock was granted. Any other reply is an error, because nobody

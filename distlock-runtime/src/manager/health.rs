@@ -54,11 +54,7 @@ impl LockManager {
         let mut by_shard = Vec::new();
         for number in 0..SAMPLES {
             let key = sample(number)?;
-            let shard = self
-                .engine
-                .capabilities(key.as_str())
-                .shard
-                .map(|shard| shard.id);
+            let shard = self.engine.shard_of(&key);
             if by_shard.iter().all(|(known, _)| *known != shard) {
                 by_shard.push((shard, key));
             }

@@ -25,6 +25,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 
 use crate::base::erased::{boxed, join_all};
+use crate::request::key_only;
 use crate::store::token::Token;
 use crate::store::{Holder, Lock, LockStatus, MARK_SUFFIX, Store, StoreError, last_answer};
 use crate::types::key::Key;
@@ -194,10 +195,7 @@ impl LockManager {
 
     /// Builds the `Lock` argument for a store request that doesn't need a token or a ttl.
     fn lock_for<'a>(&self, key: &'a Key) -> Lock<'a> {
-        Lock {
-            timeout: self.operator_timeout(),
-            ..Lock::new(key.as_str(), "", Duration::ZERO)
-        }
+        key_only(key.as_str(), self.operator_timeout())
     }
 }
 

@@ -277,7 +277,7 @@ impl Acquisition {
     }
 
     fn with_tokens(request: Arc<Request>, mut tokens: VecDeque<Token>) -> Acquisition {
-        let first = tokens.pop_front().unwrap_or_else(Token::waiting);
+        let first = tokens.pop_front().unwrap_or_else(Token::new);
         Acquisition {
             others: (!tokens.is_empty()).then(|| tokens.into_iter().collect()),
             ..Acquisition::with_token(request, first)

@@ -53,14 +53,6 @@ impl Token {
         }
     }
 
-    /// Creates a token for an acquisition that waits in the store's queue.
-    pub(crate) fn waiting() -> Token {
-        Token {
-            waits: true,
-            ..Token::new()
-        }
-    }
-
     pub(crate) fn as_str(&self) -> &str {
         &self.text
     }

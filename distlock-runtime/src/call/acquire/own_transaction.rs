@@ -31,8 +31,8 @@ use tokio::task;
 use crate::LockError;
 use crate::base::sync::Mutex;
 use crate::lease::Lease;
-use crate::request::Request;
-use crate::store::{Holder, Lock, LockMode, Store};
+use crate::request::{Request, key_only};
+use crate::store::{Holder, LockMode, Store};
 
 /// How long a call waits before it checks who holds the lock. Drivers roll back a dropped
 /// transaction in the background, which takes a moment.
@@ -115,10 +115,7 @@ pub(super) async fn deadlock(store: &dyn Store, request: &Request, kept: &[Kept]
     for Kept { key, token, .. } in kept {
         let is_ours =
             |holder: &Holder| holder.is_kept_by_transaction && holder.token.as_ref() == Some(token);
-        let lock = Lock {
-            timeout: request.settings.command_timeout,
-            ..Lock::new(key, "", Duration::ZERO)
-        };
+        let lock = key_only(key, request.settings.command_timeout);
 
         match store.status(lock).await {
             Ok(status) if status.holders.iter().any(is_ours) => {

@@ -65,7 +65,7 @@ impl Engine {
         }
     }
 
-    fn shard_of(&self, key: &Key) -> Option<u64> {
+    pub(crate) fn shard_of(&self, key: &Key) -> Option<u64> {
         self.capabilities(key.as_str()).shard.map(|shard| shard.id)
     }
 }

@@ -276,7 +276,7 @@ impl Health<'_> {
         // pauses skipped.
         for run in &self.state.history {
             match run.id.due_time() {
-                Some(due) if due > after && run.skip_reason() == Some(SkipReason::Paused) => {
+                Some(due) if due > after && run.was_skipped_for(SkipReason::Paused) => {
                     after = due;
                 }
                 Some(due) if due > after => break,

@@ -208,7 +208,7 @@ impl State {
     /// during a pause are ignored in this comparison.
     pub(super) fn ends_alarm(&self, run: &Run) -> bool {
         let history = self.history.iter();
-        let unpaused = history.filter(|run| run.skip_reason() != Some(SkipReason::Paused));
+        let unpaused = history.filter(|run| !run.was_skipped_for(SkipReason::Paused));
         let latest = unpaused
             .filter_map(|run| run.id.due_time())
             .fold(self.started, Seconds::max);

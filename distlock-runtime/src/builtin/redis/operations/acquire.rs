@@ -67,14 +67,6 @@ pub(crate) enum AcquireKind<'a> {
     Transfer(&'a str),
 }
 
-/// The place of a refused caller in the lock's queue.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum QueuePosition {
-    First,
-    /// The caller is behind other waiters, or isn't in the queue.
-    Unknown,
-}
-
 impl Connection {
     /// Acquires all locks, or none.
     pub(crate) async fn acquire(
@@ -228,7 +220,7 @@ impl Connection {
             if self.identity().is_bare()
                 && let Some(Ok(remaining)) = replies.get(1)
             {
-                return self.refused("", remaining, 0, QueuePosition::Unknown);
+                return self.refused("", remaining, 0, None);
             }
 
             // The key may be a shared lock, which is stored as a sorted set. Retry with the script,
@@ -254,7 +246,7 @@ impl Connection {
                     }
                 }
 
-                self.refused(&found, remaining, 0, QueuePosition::Unknown)
+                self.refused(&found, remaining, 0, None)
             }
             other => Err(self.unexpected(&Value::Array(other.to_vec()))),
         }
@@ -436,12 +428,8 @@ impl Connection {
                 Value::Int(first),
             ] => {
                 let index = usize::try_from(*index).unwrap_or_default();
-                let position = if *first == 1 {
-                    QueuePosition::First
-                } else {
-                    QueuePosition::Unknown
-                };
-                self.refused(&self.text(holder)?, remaining, index, position)
+                let ahead = (*first == 1).then_some(0);
+                self.refused(&self.text(holder)?, remaining, index, ahead)
             }
             _ => Err(self.unexpected(reply)),
         }
@@ -475,7 +463,7 @@ impl Connection {
         holder: &str,
         remaining: &Value,
         index: usize,
-        position: QueuePosition,
+        ahead: Option<u32>,
     ) -> Result<AcquireReply> {
         let is_foreign = self.identity().is_bare() && !is_bare_lock(holder);
         let name = if is_foreign {
@@ -515,7 +503,7 @@ impl Connection {
         let refusal = Refusal { index, ..refusal };
         Ok(AcquireReply::Refused {
             refusal: refusal.revoked_if(is_revoked(holder)),
-            ahead: (position == QueuePosition::First).then_some(0),
+            ahead,
         })
     }
 }

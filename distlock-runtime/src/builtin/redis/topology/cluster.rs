@@ -22,7 +22,7 @@ use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Cluster;
 use self::topology::gather;
 use super::part::Part;
-use super::server::{Redundancy, Server, Servers};
+use super::server::{Server, Servers};
 use crate::FencingToken;
 use crate::base::erased::{boxed, join_all, sort_by_key};
 use crate::base::sync::Mutex;
@@ -301,7 +301,7 @@ impl Servers for Cluster {
     }
 
     async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
-        Server::findings_of_all(&self.owners(), Redundancy::Replicas, timeout).await
+        Server::findings_of_all(&self.owners(), timeout).await
     }
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {

@@ -50,7 +50,7 @@ use self::request::{Request, by_lock};
 use self::round::Round;
 use super::list::{about, list};
 use super::scan::Scans;
-use super::server::{Redundancy, Server};
+use super::server::Server;
 use super::store::MAX_IN_FLIGHT;
 use crate::FencingToken;
 use crate::base::erased::boxed;
@@ -364,8 +364,7 @@ impl Store for Redlock {
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
         boxed(async move {
             let servers: Vec<_> = self.nodes.iter().map(|node| &node.server).collect();
-            let mut findings =
-                Server::findings_of_all(&servers, Redundancy::Redlock, timeout).await;
+            let mut findings = Server::findings_of_all(&servers, timeout).await;
             findings.push(self.setup.identity.layout_finding());
             findings
         })

@@ -20,7 +20,6 @@ use futures_util::future::{Either, join3};
 use tracing::warn;
 
 pub(crate) use self::interface::Servers;
-pub(crate) use self::operator::Redundancy;
 use self::release::released;
 use crate::FencingToken;
 use crate::base::clock::Time;
@@ -157,7 +156,7 @@ impl Servers for Server {
     }
 
     async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
-        self.findings(Redundancy::Replicas, timeout).await
+        self.findings(timeout).await
     }
 
     async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {

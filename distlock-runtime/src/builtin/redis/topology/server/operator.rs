@@ -8,21 +8,12 @@ use crate::base::erased::{boxed, join_all};
 use crate::builtin::redis::operations::diagnose::Replication;
 use crate::store::Finding;
 
-/// What protects a lock against the loss of a server.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Redundancy {
-    /// The server's replicas, if it has any.
-    Replicas,
-    /// The other servers of a Redlock.
-    Redlock,
-}
-
 impl Server {
     /// Returns the findings about this server. In a Redlock, an unreachable server is only a
     /// warning.
-    pub(crate) async fn findings(&self, redundancy: Redundancy, timeout: Duration) -> Vec<Finding> {
-        let in_redlock = redundancy == Redundancy::Redlock;
+    pub(crate) async fn findings(&self, timeout: Duration) -> Vec<Finding> {
         let setup = &self.pool.connector.endpoint.setup;
+        let in_redlock = setup.in_redlock;
         let replication = match setup.config.acks() {
             _ if in_redlock => Replication::Quorum,
             0 if setup.confirms_locks => Replication::Sentinel,
@@ -50,7 +41,6 @@ impl Server {
     /// Diagnoses several servers concurrently, and labels each finding with its server.
     pub(crate) async fn findings_of_all(
         servers: &[impl Borrow<Server>],
-        redundancy: Redundancy,
         timeout: Duration,
     ) -> Vec<Finding> {
         let of_one = async |server: &Server| {
@@ -59,7 +49,7 @@ impl Server {
                 ..finding
             };
             server
-                .findings(redundancy, timeout)
+                .findings(timeout)
                 .await
                 .into_iter()
                 .map(named)
