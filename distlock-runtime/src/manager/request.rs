@@ -232,7 +232,7 @@ impl LockRequest {
     /// Readers share the lock only with other readers. While a writer is waiting for the lock, new
     /// readers must also wait.
     ///
-    /// This option isn't supported with Redlock
+    /// This option isn't supported on Kubernetes, with bare keys on Redis, or with Redlock
     /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
     ///
     /// A writer that uses `retry` blocks new readers until its next attempt, but doesn't block
@@ -268,7 +268,7 @@ impl LockRequest {
     /// When callers specify different limits, the smallest limit applies to all of them. You can
     /// therefore change the limit while your service is running.
     ///
-    /// This option isn't supported with Redlock
+    /// This option isn't supported on Kubernetes, with bare keys on Redis, or with Redlock
     /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
     ///
     /// # Examples

@@ -28,7 +28,8 @@ impl LockGuard {
     /// later.
     ///
     /// The lock must be exclusive, with one key and no `min_hold`. Redis, PostgreSQL, MySQL, files
-    /// and memory support this method. Redlock, etcd, ZooKeeper and Kubernetes don't.
+    /// and memory support this method. Redlock, etcd, ZooKeeper, Kubernetes and Valkey without Lua
+    /// don't.
     ///
     /// # Errors
     ///
