@@ -207,7 +207,7 @@ impl Pool {
         }
 
         // Create the slot before locking `slots`, to avoid a deadlock. If the runtime is shutting
-        // down, `spawn` drops the slot's task immediately, and the task's `SlotRemover` also locks
+        // down, `spawn` drops the slot's task immediately, and the task's guard also locks
         // `slots`.
         let slot = Slot::new(runtime, self);
 
